@@ -57,7 +57,7 @@ jobs:
             /wheels/bin/pip install --require-hashes -r /dist/requirements.lock
             /wheels/bin/pip install --no-index /dist/*.whl
             for python in /opt/quiesce/bin/python /wheels/bin/python; do
-              "$python" -c "import quiesce_node.daemon, coordinator.daemon"
+              "$python" -c "import quiesce_node.daemon, quiesce_coordinator.daemon"
             done'
       - uses: actions/upload-artifact@v4
         with:

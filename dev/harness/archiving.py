@@ -8,7 +8,6 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
-from coordinator.health.report import fetch_health
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
@@ -18,6 +17,7 @@ from quiesce.client.admin import to_status_protos
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_coordinator.health.report import fetch_health
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 CONTINUOUS_POLICY = "continuous"
@@ -81,6 +81,6 @@ def find_archiver(coordinator: Daemon) -> int | None:
         with contextlib.suppress(OSError):
             for pid in children.read_text().split():
                 command = Path(f"/proc/{pid}/cmdline").read_bytes()
-                if b"coordinator.upkeep" in command or b"coordinator.standby" in command:
+                if b"quiesce_coordinator.upkeep" in command or b"quiesce_coordinator.standby" in command:
                     return int(pid)
     return None

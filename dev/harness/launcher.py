@@ -45,7 +45,7 @@ MEMTABLE_VARIABLE = "TEST_MEMTABLE_BYTES"
 _CHILD_MODULES = (
     "quiesce_node.worker.programs",
     "quiesce_node.scrub.worker",
-    "coordinator.upkeep.archiver",
+    "quiesce_coordinator.upkeep.archiver",
     "quiesce_core.repository.storage.bucket",
 )
 _REQUEST_BYTES = 1 << 20
@@ -149,7 +149,7 @@ class Launcher(LauncherClient):
 def _import_all() -> None:
     for module in pkgutil.walk_packages(quiesce_tools.cli.commands.__path__, "quiesce_tools.cli.commands."):
         importlib.import_module(module.name)
-    for name in ("quiesce_node.daemon", "coordinator.daemon", "quiesce_tools.cli.doctor.command"):
+    for name in ("quiesce_node.daemon", "quiesce_coordinator.daemon", "quiesce_tools.cli.doctor.command"):
         importlib.import_module(name)
     if FORK_CHILDREN_VARIABLE in os.environ:
         for name in _CHILD_MODULES:

@@ -24,7 +24,7 @@ TEST_NAME_LENGTH = 80
 CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {
     # Each daemon has one module with threads for repositories.
-    "coordinator/repositories/threads.py",
+    "coordinator/quiesce_coordinator/repositories/threads.py",
     "nodes/quiesce_node/worker/repository_check.py",
     # Reads of the store.
     "nodes/quiesce_node/daemon.py",

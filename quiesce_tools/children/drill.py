@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from coordinator.jobs.drill.temporary_cluster import DrillCheckReport, DrillCheckResult
+from quiesce_coordinator.jobs.drill.temporary_cluster import DrillCheckReport, DrillCheckResult
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.offline.check import check_data_directory

@@ -8,9 +8,9 @@ from typing import Any
 
 import msgspec
 
-from coordinator.api.orientdb import CHUNK_BYTES, ExportTask, ImportTask
 from quiesce.errors import QuiesceError
 from quiesce.v1.orientdb_pb2 import ExportResponse, FileNotice, FileProgress, ImportResponse
+from quiesce_coordinator.api.orientdb import CHUNK_BYTES, ExportTask, ImportTask
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_tools.cli.commands.data.export import export_with_defaults
 from quiesce_tools.cli.commands.data.import_ import import_in_process, import_options_from_message

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import click
 
-from coordinator.config import parse_heartbeats, parse_secret_url
-from coordinator.policies.policies import SUGGESTED_NAME
-from coordinator.policies.spec import is_policy_name
+from quiesce_coordinator.config import parse_heartbeats, parse_secret_url
+from quiesce_coordinator.policies.policies import SUGGESTED_NAME
+from quiesce_coordinator.policies.spec import is_policy_name
 from quiesce_core.repository.keys.kit_file import KitAlarms
 
 webhook_option = click.option("--webhook", metavar="URL", help="URL for alerts, or a file with it.")

@@ -1,7 +1,7 @@
 """The answers in the first line of the status page, and the calendar of backups. Pure functions.
 
 An answer is a list of parts: texts, and points in time as Unix milliseconds, which the page shows in the user's zone.
-Answers state facts. What needs an operator is a condition of `coordinator.health`, which the page shows above them.
+Answers state facts. What needs an operator is a condition of `quiesce_coordinator.health`, which the page shows above them.
 """
 
 from __future__ import annotations
@@ -11,8 +11,6 @@ from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta, tzinfo
 from enum import StrEnum
 
-from coordinator.health.conditions import ConditionKind as Kind
-from coordinator.health.state import NodeStatuses
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration
 from quiesce.v1.database_pb2 import Database
@@ -23,6 +21,8 @@ from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_coordinator.health.conditions import ConditionKind as Kind
+from quiesce_coordinator.health.state import NodeStatuses
 from quiesce_core.base.log_time import compute_lease_end_ms
 
 CALENDAR_DAYS = 30

@@ -22,9 +22,6 @@ from zoneinfo import ZoneInfo
 from starlette.datastructures import Headers
 from starlette.responses import Response
 
-from coordinator.health.conditions import ConditionKind
-from coordinator.health.report import fetch_health
-from coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce import reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.admin import to_status_protos
@@ -35,6 +32,9 @@ from quiesce.records.schema import Schema
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
+from quiesce_coordinator.health.conditions import ConditionKind
+from quiesce_coordinator.health.report import fetch_health
+from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_tools.node_report import build_node_reports
 from quiesce_tools.web.backups import BackupReader

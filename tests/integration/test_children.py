@@ -15,20 +15,20 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
-from coordinator.jobs.drill.archive_proof import PROOF, ProofTask
-from coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
-from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
-from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
-from coordinator.jobs.recovery.process import RECOVERY
-from coordinator.standby.follower import FOLLOWER, FollowerTask
-from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
 from dev.harness.paths import ROOT
 from dev.harness.waiting import async_until, until
 from quiesce.errors import FileUnusable
 from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest
+from quiesce_coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
+from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofTask
+from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
+from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
+from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from quiesce_coordinator.jobs.recovery.process import RECOVERY
+from quiesce_coordinator.standby.follower import FOLLOWER, FollowerTask
+from quiesce_coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
 from quiesce_core.daemon import children
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.storage.protection import Protection

@@ -16,12 +16,6 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 import quiesce.v1
-from coordinator.api import policies as service
-from coordinator.api.orientdb import CHUNK_BYTES
-from coordinator.api.snapshots import MAX_LISTED_OTHERS
-from coordinator.jobs import runner
-from coordinator.jobs.backup import impact as impact_module
-from coordinator.policies import policies
 from quiesce import reasons
 from quiesce.errors import is_error
 from quiesce.indexing import MAX_KEY_BYTES
@@ -37,6 +31,12 @@ from quiesce.limits import (
 )
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1.database_pb2 import GetDatabaseRequest
+from quiesce_coordinator.api import policies as service
+from quiesce_coordinator.api.orientdb import CHUNK_BYTES
+from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS
+from quiesce_coordinator.jobs import runner
+from quiesce_coordinator.jobs.backup import impact as impact_module
+from quiesce_coordinator.policies import policies
 from quiesce_core.repository.upkeep.recovery_kit import MAX_RECEIPTS
 from quiesce_core.server.access import ROLE_RIGHTS
 from quiesce_core.server.server import RpcServer

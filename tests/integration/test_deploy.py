@@ -21,12 +21,12 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 from ruamel.yaml import YAML
 
-from coordinator.config import KEYS as COORDINATOR_KEYS
-from coordinator.config import CoordinatorConfig, parse_coordinator_config
 from dev.harness.paths import program
 from quiesce.client.connections import split_addresses
 from quiesce.errors import ExitCode, Scope
 from quiesce.reasons import list_error_kinds
+from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
+from quiesce_coordinator.config import CoordinatorConfig, parse_coordinator_config
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_node.config import KEYS as NODE_KEYS
 from quiesce_node.config import NodeConfig, parse_node_config

@@ -21,10 +21,10 @@ import pytest
 import yaml
 
 import quiesce
-from coordinator.config import parse_coordinator_config
 from quiesce.errors import NoAnswer
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
+from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_node.config import parse_node_config
 from quiesce_node.data_directory import IDENTITY_FILE
 from quiesce_tools.cli.commands.backups.restore import restore_snapshot

@@ -18,10 +18,6 @@ from typing import NamedTuple
 
 import click
 
-from coordinator.health.monitor import ARCHIVE_PROBE_INTERVAL_S
-from coordinator.upkeep import pruner
-from coordinator.upkeep.repository_monitor import MAX_CHECK_INTERVAL_S
-from coordinator.upkeep.window import WindowPromise, WindowState, assess_window
 from dev.benchmarks.memory_use import read_peak_bytes
 from dev.benchmarks.report import rows_table, write_json
 from dev.benchmarks.terabyte import history
@@ -31,6 +27,10 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.policy_pb2 import PolicySpec, RetentionRules, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_coordinator.health.monitor import ARCHIVE_PROBE_INTERVAL_S
+from quiesce_coordinator.upkeep import pruner
+from quiesce_coordinator.upkeep.repository_monitor import MAX_CHECK_INTERVAL_S
+from quiesce_coordinator.upkeep.window import WindowPromise, WindowState, assess_window
 from quiesce_core.repository import RecoveryPoint
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S

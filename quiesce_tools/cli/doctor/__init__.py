@@ -12,7 +12,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import NamedTuple, TypeVar
 
-from coordinator.health.conditions import Severity
+from quiesce_coordinator.health.conditions import Severity
 
 Subject = TypeVar("Subject")
 # No check needs longer, unless a file system does not answer.

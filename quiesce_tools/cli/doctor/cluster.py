@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
-from coordinator.health.rules import find_conditions
-from coordinator.health.state import HealthState
 from quiesce import __version__
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import format_duration, format_protection, format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.health_pb2 import HealthReport
+from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
+from quiesce_coordinator.health.rules import find_conditions
+from quiesce_coordinator.health.state import HealthState
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 from quiesce_core.server.signed_tokens import read_token_expiry_ms
 from quiesce_tools.cli.doctor import Diagnosis

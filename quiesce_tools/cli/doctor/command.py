@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 import click
 
-from coordinator.health.conditions import ConditionKind, Severity
-from coordinator.health.state import HealthState
 from quiesce.addresses import to_client_address
 from quiesce.errors import ExitCode, FileUnusable, InvalidConfiguration
+from quiesce_coordinator.health.conditions import ConditionKind, Severity
+from quiesce_coordinator.health.state import HealthState
 from quiesce_core.server.daemon_certificate import allow_plain_text, use_certificates
 from quiesce_tools.cli.doctor import Diagnosis, run_checks
 from quiesce_tools.cli.doctor.cluster import diagnose_cluster, diagnose_own_machine

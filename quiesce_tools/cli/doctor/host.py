@@ -20,13 +20,13 @@ from itertools import chain
 from pathlib import Path
 from statistics import median
 
-from coordinator.config import parse_coordinator_config
 from quiesce import reasons
 from quiesce.addresses import is_loopback, is_same_or_successor, split_address, to_client_address, to_internal_address
 from quiesce.errors import FileUnusable, InvalidConfiguration, NotAuthenticated, QuiesceError, is_error
 from quiesce.limits import CONNECTIONS, RESERVED_FILES
 from quiesce.rpc.tls import DNS_NAME, read_file
 from quiesce.text import clock_ms, format_duration, format_size, format_time
+from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.server.certificates import read_certificate_info, read_daemon_expiry
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY

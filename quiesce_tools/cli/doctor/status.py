@@ -6,15 +6,15 @@ import asyncio
 
 import click
 
-from coordinator.health.conditions import Condition, Severity
-from coordinator.health.report import fetch_health
-from coordinator.health.state import HealthState
 from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport, StandbyStatus
+from quiesce_coordinator.health.conditions import Condition, Severity
+from quiesce_coordinator.health.report import fetch_health
+from quiesce_coordinator.health.state import HealthState
 from quiesce_tools.cli.formatting import format_periods
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials
 from quiesce_tools.cli.output import Output, pass_output

@@ -22,7 +22,6 @@ from typing import Any
 
 import click
 
-from coordinator.health.state import await_result_or_error
 from quiesce.client import AsyncCoordinator
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
@@ -30,6 +29,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_rfc3339, format_size
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
+from quiesce_coordinator.health.state import await_result_or_error
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_tools.cli.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_tools.cli.options import cluster_option, coordinator_option, find_credentials

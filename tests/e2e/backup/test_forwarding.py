@@ -11,7 +11,6 @@ from typing import Any
 
 import pytest
 
-from coordinator.api.forwarding import FORWARDED_KEY
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.paths import program
@@ -20,6 +19,7 @@ from quiesce import Coordinator
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce_coordinator.api.forwarding import FORWARDED_KEY
 from tests.support.e2e.backup import PEOPLE, SLOW, find_leading_coordinator
 from tests.support.e2e.people import DATABASE, make_database
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind
 from dev.harness.archiving import turn_on, wait_for_report, wait_until_restorable
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster
@@ -14,6 +13,7 @@ from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.records import update
 from quiesce.v1.health_pb2 import HealthReport
+from quiesce_coordinator.health.conditions import ConditionKind
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value
 from tests.support.e2e.people import DATABASE, check_all, contents, hammer, make_database, person

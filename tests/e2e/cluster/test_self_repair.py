@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind
 from dev.harness.archiving import turn_on, wait_for_report, wait_until_restorable
 from dev.harness.cluster import Cluster, RunningCluster, set_variables
 from dev.harness.s3_proxy import running_proxy
@@ -19,6 +18,7 @@ from quiesce.errors import QuiesceError
 from quiesce.records import create, update
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
+from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_node.data_directory import DataDirectory
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database, person
 from tests.support.e2e.production import DATABASES, NAME, open_empty_site, turn_on_in_production, wait_for_site_archive

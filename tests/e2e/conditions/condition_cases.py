@@ -24,7 +24,6 @@ import grpc
 import pytest
 from msgspec.structs import replace
 
-from coordinator.health.conditions import Condition, ConditionKind
 from dev.harness.archiving import find_archiver
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
@@ -34,6 +33,7 @@ from quiesce.records import delete
 from quiesce.text import clock_ms
 from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
 from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce_coordinator.health.conditions import Condition, ConditionKind
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file
 from quiesce_core.repository.storage import storage

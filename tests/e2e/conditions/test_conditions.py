@@ -12,11 +12,11 @@ from typing import Any
 
 import pytest
 
-from coordinator.health.conditions import Condition, Severity
 from dev.harness.cli import quiesce
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import ExitCode
+from quiesce_coordinator.health.conditions import Condition, Severity
 from tests.e2e.conditions.condition_cases import (
     CASES,
     LOCAL,
@@ -44,8 +44,8 @@ _SITE_COUNT = 3
 _METRICS_PORT, _WEB_PORT, _PASSWORD = 7200, 2480, "a password of the tests"
 # Python runs this at the start of the coordinators. With the real waits, each case would take a minute more.
 _SHORT_WAITS = """
-from coordinator.health import monitor
-from coordinator.health import alerts, webhook
+from quiesce_coordinator.health import monitor
+from quiesce_coordinator.health import alerts, webhook
 
 monitor.FULL_REFRESH_INTERVAL_S = 0
 alerts.HOLD_MS = alerts.RESOLVE_MS = webhook.FOLLOWER_DELAY_MS = 1_000

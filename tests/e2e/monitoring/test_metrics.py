@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.metrics import build_metrics
-from coordinator.health.state import HealthState
 from dev.harness.cli import quiesce
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
 from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.client import Coordinator
 from quiesce.errors import InvalidConfiguration
+from quiesce_coordinator.health.metrics import build_metrics
+from quiesce_coordinator.health.state import HealthState
 from tests.support.e2e.metrics import dashboard_queries, exported, rule_expressions, scrape, unknown_names, value
 
 # No run is due during the test.

@@ -18,9 +18,9 @@ from typing import Any
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind
 from dev.harness.waiting import PATIENCE, until
 from quiesce.text import clock_ms
+from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, create_repository, generate_key
 from quiesce_core.server.certificates import issue_certificate
 from tests.e2e.conditions.condition_cases import add_startup_code, get_host, list_daemons
@@ -45,8 +45,8 @@ real_time_ns = time.time_ns
 time.time_ns = lambda: real_time_ns() + int(pathlib.Path({offset_file!r}).read_bytes()) * 10**9
 time.time = lambda: time.time_ns() / 1e9
 
-from coordinator.health import alerts
-from coordinator.upkeep import scheduler
+from quiesce_coordinator.health import alerts
+from quiesce_coordinator.upkeep import scheduler
 
 scheduler.MAX_PAUSE_S = 3
 alerts.RESOLVE_MS = 1_000

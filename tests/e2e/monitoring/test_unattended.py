@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.state import HealthState, fetch_node_state
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
@@ -17,6 +16,7 @@ from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address
 from quiesce.client import AsyncClient
 from quiesce.v1 import job_pb2
+from quiesce_coordinator.health.state import HealthState, fetch_node_state
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import DAILY, POLICY, Production

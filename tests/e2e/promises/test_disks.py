@@ -7,9 +7,9 @@ import os
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind
 from dev.harness.waiting import until
 from quiesce import Client
+from quiesce_coordinator.health.conditions import ConditionKind
 from tests.support.e2e.people import contents
 from tests.support.e2e.production import Production
 

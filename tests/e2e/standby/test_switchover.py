@@ -12,8 +12,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind as Kind
-from coordinator.standby.fencing import sign_marker
 from dev.harness.archiving import CONTINUOUS_POLICY, read_report, turn_on, wait_for_report, wait_until_restorable
 from dev.harness.cluster import Cluster
 from dev.harness.s3_proxy import running_proxy
@@ -24,6 +22,8 @@ from quiesce import reasons
 from quiesce.errors import NotAuthenticated, is_error, suppress_errors
 from quiesce.records import create
 from quiesce.records.changes import WatchToken
+from quiesce_coordinator.health.conditions import ConditionKind as Kind
+from quiesce_coordinator.standby.fencing import sign_marker
 from quiesce_core.base import failpoints
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers

@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind as Kind
 from dev.harness.archiving import CONTINUOUS_POLICY, wait_for_report
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
@@ -17,18 +16,19 @@ from dev.harness.standby import read_newest_status, seed_standby
 from dev.harness.waiting import until
 from quiesce.errors import ExitCode
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
+from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.shop import Shop, open_shop
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
 # Python runs this at the start of the coordinators. With the real waits, the test would take three minutes.
 _SHORT_WAITS = """
-from coordinator.state import standbys
+from quiesce_coordinator.state import standbys
 
 standbys.REPORT_INTERVAL_MS = 1_000
 standbys.MAX_SILENCE_MS = 6_000
 
-from coordinator.health import alerts
+from quiesce_coordinator.health import alerts
 
 alerts.HOLD_MS = 1_000
 """

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from coordinator import daemon
-from coordinator.config import parse_coordinator_config
-from coordinator.health.heartbeats import Heartbeats
 from dev.harness.cluster import free_ports
 from dev.harness.waiting import async_until
 from quiesce.client import AsyncCoordinator
+from quiesce_coordinator import daemon
+from quiesce_coordinator.config import parse_coordinator_config
+from quiesce_coordinator.health.heartbeats import Heartbeats
 from quiesce_core.repository import open_repository
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import new_repository

@@ -8,10 +8,10 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from coordinator.state.leadership import TTL_MS
 from quiesce.errors import QuiesceError
 from quiesce.v1 import job_pb2
 from quiesce.v1.job_pb2 import JobState
+from quiesce_coordinator.state.leadership import TTL_MS
 from tests.robustness.deaths.archive_crashes import VICTIMS as ARCHIVE_VICTIMS
 from tests.robustness.deaths.archive_crashes import ArchiveCrashes
 from tests.robustness.deaths.crash_points import ARCHIVE_DRILL_POINTS, BEFORE_CHOICE_POINTS

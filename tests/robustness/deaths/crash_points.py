@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from coordinator.jobs.backup.timeouts import BackupStep
-from coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep
+from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep
 
 
 def _both_sides(*steps: BackupStep) -> list[str]:

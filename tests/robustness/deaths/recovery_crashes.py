@@ -257,7 +257,9 @@ def list_recovery_children(pid: int) -> list[int]:
     """Return the processes of recoveries. The archiver is a child, too."""
     children = (child for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split())
     return [
-        int(child) for child in children if b"coordinator.jobs.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()
+        int(child)
+        for child in children
+        if b"quiesce_coordinator.jobs.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()
     ]
 
 

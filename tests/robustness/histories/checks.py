@@ -16,13 +16,13 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest.mock import patch
 
-from coordinator.upkeep.window import describe_timeline
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_target
 from quiesce.text import format_exact_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce_coordinator.upkeep.window import describe_timeline
 from quiesce_core.repository import RecoveryPoint
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.lineage_rule import LineageRule

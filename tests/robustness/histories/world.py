@@ -17,15 +17,15 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from coordinator.repositories.lineage import LineageDecisions
-from coordinator.state.change_log import has_diverged
-from coordinator.upkeep import pruner
 from dev.harness.archives import MemoryObjects
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ArchiveCursor, Change, Replication, StandbySource, WatchResponse
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Command
+from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.state.change_log import has_diverged
+from quiesce_coordinator.upkeep import pruner
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.lineage_rule import LineageRule

@@ -329,14 +329,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "deadlines-run-while-the-coordinator-is-stopped",
         breaks="a coordinator that was stopped for longer than the lease fails its job",
         kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
-        where="coordinator.jobs.runner:JobRunner._read_clock_s",
+        where="quiesce_coordinator.jobs.runner:JobRunner._read_clock_s",
         changes={"pause_s >= 2 * _TICK_S": "False"},
     ),
     Mutant(
         "a-publication-is-not-settled",
         breaks="after a takeover, a job ignores that its snapshot is published",
         kill="pytest tests/unit/coordinator/backup/test_job_simulation.py",
-        where="coordinator.jobs.backup.attempt:BackupAttempt.clean_up_after_takeover",
+        where="quiesce_coordinator.jobs.backup.attempt:BackupAttempt.clean_up_after_takeover",
         changes={"await self._settle()": "self._backup.ClearField('publication')"},
     ),
     # P4: Never weaker.
@@ -351,7 +351,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-common-bug-stops-all-replicas",
         breaks="a bug in all workers takes replicas out of service",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k mismatch_names_a_node",
-        where="coordinator.jobs.backup.replicas:compare_replicas",
+        where="quiesce_coordinator.jobs.backup.replicas:compare_replicas",
         changes={"result.mismatched and agreeing": "result.mismatched"},
     ),
     # P5: Verified by replicas.
@@ -359,7 +359,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "a-tie-is-published",
         breaks="a snapshot is published although no majority of the replicas confirms it",
         kill="pytest tests/unit/coordinator/backup/test_verification.py -k refused_without_majority",
-        where="coordinator.jobs.backup.replicas:_find_majority_digest",
+        where="quiesce_coordinator.jobs.backup.replicas:_find_majority_digest",
         changes={"2 * count > votes.total()": "2 * count >= votes.total()"},
     ),
     Mutant(
@@ -425,7 +425,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "drill-ignores-the-content-id",
         breaks="a restore drill verifies a snapshot whose restored records differ",
         kill="pytest tests/unit/coordinator/drills/test_steps.py -k mismatch_is_recorded",
-        where="coordinator.jobs.drill.drill:find_check_mismatch",
+        where="quiesce_coordinator.jobs.drill.drill:find_check_mismatch",
         changes={"check_result.content_id != content_id": "False"},
     ),
     # P9: Safe retention.
@@ -610,7 +610,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "archiver-mixes-two-histories",
         breaks="a cluster that was set back continues the archive of its lost writes",
         kill="pytest tests/unit/coordinator/archive/test_archiver.py -k set_back",
-        where="coordinator.state.change_log:has_diverged",
+        where="quiesce_coordinator.state.change_log:has_diverged",
         changes={"archived.digest() != committed.digest()": "False"},
     ),
     Mutant(
@@ -647,14 +647,14 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "lost-snapshots-are-not-missed",
         breaks="a snapshot disappears, and the coordinator says nothing",
         kill="pytest tests/unit/coordinator/archive/test_repository_monitor.py -k missing_snapshot_is_reported",
-        where="coordinator.upkeep.repository_monitor:update_inventory",
+        where="quiesce_coordinator.upkeep.repository_monitor:update_inventory",
         changes={"sorted(missing_ids)": "()"},
     ),
     Mutant(
         "a-resumed-policy-looks-healthy",
         breaks="a pause or a new schedule hides that the newest snapshot is too old",
         kill="pytest tests/unit/coordinator/health/test_rules.py -k only_a_snapshot",
-        where="coordinator.health.rules:_check_backups",
+        where="quiesce_coordinator.health.rules:_check_backups",
         changes={"backups.last_success_ms or backups.since_ms": "max(backups.last_success_ms, backups.since_ms)"},
     ),
     Mutant(
@@ -712,7 +712,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "standby-passes-a-gap",
         breaks="a standby silently lacks writes",
         kill="pytest tests/integration/nodes/state/test_standby.py -k gap_stops",
-        where="coordinator.standby.follower:read_next_file",
+        where="quiesce_coordinator.standby.follower:read_next_file",
         changes={"file.header.span": "msgspec.structs.replace(file.header.span, gap='')"},
     ),
     Mutant(
@@ -740,7 +740,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "primary-obeys-any-marker",
         breaks="whoever can write to a repository can stop the cluster",
         kill="pytest tests/e2e/standby/test_switchover.py -k obeys_only",
-        where="coordinator.standby.fencing:_is_trusted",
+        where="quiesce_coordinator.standby.fencing:_is_trusted",
         changes={"is_statement_signed(marker.signature, read_file(certificate.authorities.path), statement)": "True"},
     ),
     # P22: Fair shares.
@@ -812,7 +812,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "failover-reads-one-repository",
         breaks="a failover loses writes that a readable repository contains",
         kill="pytest tests/e2e/standby/test_failover.py -k all_repositories",
-        where="coordinator.standby.failover:Failover.catch_up",
+        where="quiesce_coordinator.standby.failover:Failover.catch_up",
         changes={
             "max((end.position for end in self.archive_ends.values()), default=None)": (
                 "min(end.position for end in self.archive_ends.values())"

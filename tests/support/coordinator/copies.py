@@ -7,11 +7,11 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.policies.policies import BackupPolicy
-from coordinator.repositories.access import Repositories
-from coordinator.upkeep.copier import Copier
-from coordinator.upkeep.queue import WorkQueue
-from coordinator.upkeep.results import WorkResult
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.upkeep.copier import Copier
+from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.results import WorkResult
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest

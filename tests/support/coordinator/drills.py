@@ -7,9 +7,9 @@ import fcntl
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
-from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.temporary_cluster import DrillCheckResult
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_coordinator.jobs.drill.temporary_cluster import DrillCheckResult
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import (
     DatabaseSummary,

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from coordinator.health.conditions import Condition
-from coordinator.health.rules import find_conditions
-from coordinator.health.state import HealthState
-from coordinator.policies.policies import BackupPolicy, RunKind
 from quiesce.text import DAY_MS
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, Member, NodeStatus
+from quiesce_coordinator.health.conditions import Condition
+from quiesce_coordinator.health.rules import find_conditions
+from quiesce_coordinator.health.state import HealthState
+from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
 from tests.support.coordinator.specs import make_spec
 
 NOW_MS = 20_000 * DAY_MS

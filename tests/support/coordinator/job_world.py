@@ -11,12 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
-from coordinator.jobs.backup.timeouts import JobTimeouts
-from coordinator.jobs.manager import JobManager
-from coordinator.jobs.results import build_job_error
-from coordinator.state.documents import StoredDocument
-from coordinator.state.jobs import is_running
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce.records import RID
@@ -28,6 +22,12 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
+from quiesce_coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.jobs.manager import JobManager
+from quiesce_coordinator.jobs.results import build_job_error
+from quiesce_coordinator.state.documents import StoredDocument
+from quiesce_coordinator.state.jobs import is_running
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from tests.support.virtual_time import JumpingLoop
@@ -165,9 +165,10 @@ class World:
         with (
             # The wall clock jumps about; nothing may depend on it.
             patch(
-                "coordinator.jobs.runner.clock_ms", lambda: 9_000 + self.now_ms + self.random.randrange(-5_000, 5_000)
+                "quiesce_coordinator.jobs.runner.clock_ms",
+                lambda: 9_000 + self.now_ms + self.random.randrange(-5_000, 5_000),
             ),
-            patch("coordinator.jobs.backup.workers.decode_draft", lambda _: MANIFEST),
+            patch("quiesce_coordinator.jobs.backup.workers.decode_draft", lambda _: MANIFEST),
             asyncio.Runner(loop_factory=lambda: self.loop) as runner,
         ):
             runner.run(self._run_job())

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import msgspec
 
-from coordinator.policies.policies import BackupPolicy, CopyState
-from coordinator.upkeep.queue import WorkQueue
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.text import DAY_MS
+from quiesce_coordinator.policies.policies import BackupPolicy, CopyState
+from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import ManifestPosition, decode_manifest
 from tests.support.cluster import InProcessCluster

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from coordinator.policies.spec import normalize_spec
 from quiesce.v1.policy_pb2 import PolicySpec, Schedule
+from quiesce_coordinator.policies.spec import normalize_spec
 
 
 def make_spec(name: str = "nightly", *, drill: dict[str, Any] | None = None, **fields: Any) -> PolicySpec:

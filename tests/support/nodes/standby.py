@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from coordinator.standby.follower import FileRequests, read_next_file
 from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeRoleRequest, Replication, StandbySource
 from quiesce.v1.peer_pb2 import Command
+from quiesce_coordinator.standby.follower import FileRequests, read_next_file
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.serving.proposals import raise_on_failure
 from tests.support.nodes.entries import Replica, command

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from coordinator import daemon
-from coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
-from coordinator.repositories.access import resolve_repository
 from quiesce.errors import InvalidConfiguration
+from quiesce_coordinator import daemon
+from quiesce_coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
+from quiesce_coordinator.repositories.access import resolve_repository
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from coordinator.api.job_streams import HEARTBEAT_S, ProgressMessages
-from coordinator.jobs.progress import ProgressEstimator
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, StepProgress
+from quiesce_coordinator.api.job_streams import HEARTBEAT_S, ProgressMessages
+from quiesce_coordinator.jobs.progress import ProgressEstimator
 
 
 def count_pages(done: int, total: int = 1_000) -> StepProgress:

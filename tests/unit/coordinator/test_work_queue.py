@@ -12,11 +12,14 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.health.conditions import ConditionKind
-from coordinator.health.metrics import build_metrics
-from coordinator.health.state import HealthState
-from coordinator.policies.timetable import RunRetry
-from coordinator.upkeep.queue import (
+from quiesce.errors import NoLeader, RepositoryUnusable
+from quiesce.text import clock_ms
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_coordinator.health.conditions import ConditionKind
+from quiesce_coordinator.health.metrics import build_metrics
+from quiesce_coordinator.health.state import HealthState
+from quiesce_coordinator.policies.timetable import RunRetry
+from quiesce_coordinator.upkeep.queue import (
     MAX_POSTPONED_MS,
     PLAN_INTERVAL_S,
     WorkItem,
@@ -24,10 +27,7 @@ from coordinator.upkeep.queue import (
     WorkQueue,
     postpone_on_error,
 )
-from coordinator.upkeep.results import WorkKey, WorkKind, WorkResult
-from quiesce.errors import NoLeader, RepositoryUnusable
-from quiesce.text import clock_ms
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind, WorkResult
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.server.shares import PRINCIPAL
 from tests.support.cluster import InProcessCluster

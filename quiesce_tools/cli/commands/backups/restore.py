@@ -15,7 +15,6 @@ from typing import Any
 
 import click
 
-from coordinator.jobs.restore_texts import describe_partial_cluster
 from quiesce import reasons
 from quiesce.addresses import format_members, parse_members, to_client_address
 from quiesce.client import Client
@@ -44,6 +43,7 @@ from quiesce.v1.node_pb2 import (
 )
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce.v1.snapshot_pb2 import SnapshotDetails
+from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, build_past_address
 from quiesce_core.repository import Repository

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from coordinator.config import KEYS, parse_coordinator_config
+from quiesce_coordinator.config import KEYS, parse_coordinator_config
 from quiesce_core.daemon import speed_up_imports
 from quiesce_core.daemon.configuration import add_config_options
 
@@ -24,7 +24,7 @@ def start_coordinator(**values: Any) -> None:
     """
     settings = parse_coordinator_config(values)
     with speed_up_imports():
-        from coordinator.daemon import serve
+        from quiesce_coordinator.daemon import serve
         from quiesce_core.daemon.process import configure_logs, run_daemon_process
 
     # On a machine with a node, the node's clients come first. The child processes inherit this.

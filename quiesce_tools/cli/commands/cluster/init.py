@@ -21,8 +21,6 @@ from pathlib import Path
 import click
 import msgspec
 
-from coordinator.config import parse_secret_url
-from coordinator.policies.policies import format_suggested_policy
 from quiesce import reasons
 from quiesce.addresses import parse_cluster_name
 from quiesce.contexts import ClusterContext, read_contexts
@@ -37,6 +35,8 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.text import DAY_MS, clock_ms, format_protection, format_time
+from quiesce_coordinator.config import parse_secret_url
+from quiesce_coordinator.policies.policies import format_suggested_policy
 from quiesce_core.base.durable_files import fsync, make_directories, remove_partial_user_files, write_durably
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, parse_named_repositories, parse_repository_address
 from quiesce_core.repository import open_repository

@@ -9,7 +9,6 @@ from collections.abc import Iterator, Sequence
 
 import click
 
-from coordinator.health.state import get_cluster_levels
 from quiesce import reasons
 from quiesce.addresses import parse_node_address
 from quiesce.client import Client
@@ -17,6 +16,7 @@ from quiesce.client.admin import to_status_protos
 from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
 from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
+from quiesce_coordinator.health.state import get_cluster_levels
 from quiesce_node.levels import describe_level, explain_blocked_level
 from quiesce_tools.cli.clients import connect_cluster
 from quiesce_tools.cli.commands.cluster.check import check_node

@@ -9,14 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.jobs.backup import impact as impact_module
-from coordinator.jobs.backup.impact import TIMELINE_POINTS, ImpactTracker, LatencyMonitor, LatencyTimeline
-from coordinator.jobs.backup.timeouts import BackupStep
 from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, GetClientLatencyResponse
+from quiesce_coordinator.jobs.backup import impact as impact_module
+from quiesce_coordinator.jobs.backup.impact import TIMELINE_POINTS, ImpactTracker, LatencyMonitor, LatencyTimeline
+from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 from quiesce_core.repository import open_repository
 from quiesce_core.server.measurements import Latencies
 from tests.support.cluster.backups import BackupCluster

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coordinator.jobs.runner import JobRunner
 from dev.harness.s3_proxy import Fault, Outage, Proxy
 from dev.harness.s3_server import S3Server
 from dev.harness.waiting import async_until
 from quiesce.errors import RepositoryUnreachable
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
+from quiesce_coordinator.jobs.runner import JobRunner
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import POLICY, AnyRepositories, LeadingJobs
 from tests.support.repository.timeouts import set_store_timeouts

@@ -9,18 +9,18 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.jobs.backup.history import find_recently_failed_nodes
-from coordinator.jobs.backup.timeouts import BackupStep
-from coordinator.jobs.results import build_job_error
-from coordinator.jobs.runner import JobRunner
-from coordinator.repositories.access import RepositoryHandle
-from coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
-from coordinator.state.documents import StoredDocument
-from coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
 from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce_coordinator.jobs.backup.history import find_recently_failed_nodes
+from quiesce_coordinator.jobs.backup.timeouts import BackupStep
+from quiesce_coordinator.jobs.results import build_job_error
+from quiesce_coordinator.jobs.runner import JobRunner
+from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
+from quiesce_coordinator.state.documents import StoredDocument
+from quiesce_coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce_core.server.daemon_client import DaemonAdmin
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster
@@ -350,7 +350,7 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
         release.wait(30)
         return []
 
-    monkeypatch.setattr("coordinator.repositories.access.summarise_all_snapshots", slow)
+    monkeypatch.setattr("quiesce_coordinator.repositories.access.summarise_all_snapshots", slow)
     listing = [asyncio.create_task(snapshots.get(repository).list_snapshots()) for _ in range(MAX_THREADS * 7 // 8)]
     await async_until(lambda: len(waiting) == len(listing))
     try:

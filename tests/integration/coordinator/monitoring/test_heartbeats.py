@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.health.heartbeats import Heartbeats
 from dev.harness.waiting import async_until
+from quiesce_coordinator.health.heartbeats import Heartbeats
 from tests.support.http_receiver import running_receiver
 
 

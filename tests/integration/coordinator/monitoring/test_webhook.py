@@ -11,13 +11,13 @@ from typing import Any
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.health import receiver as receiver_module
-from coordinator.health import webhook as webhook_module
-from coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker, ClockReading
-from coordinator.health.conditions import Condition, ConditionKind, Severity
-from coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
 from dev.harness.waiting import async_until
 from quiesce.errors import NoLeader
+from quiesce_coordinator.health import receiver as receiver_module
+from quiesce_coordinator.health import webhook as webhook_module
+from quiesce_coordinator.health.alerts import HOLD_MS, REPEAT_MS, AlertTracker, ClockReading
+from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
+from quiesce_coordinator.health.webhook import FOLLOWER_DELAY_MS, Webhook
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 from tests.support.http_receiver import HttpReceiver, running_receiver

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.api.orientdb import IMPORT, ImportTask
-from coordinator.state.spool import Spool
 from quiesce import reasons
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.v1.orientdb_pb2 import ImportHeader, ImportSettings
+from quiesce_coordinator.api.orientdb import IMPORT, ImportTask
+from quiesce_coordinator.state.spool import Spool
 from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options

@@ -14,15 +14,6 @@ from unittest.mock import AsyncMock
 import msgspec
 import pytest
 
-from coordinator.api.policies import PoliciesService
-from coordinator.policies.policies import BackupPolicy, PolicyRuns
-from coordinator.policies.spec import normalize_spec
-from coordinator.policies.store import POLICIES, PolicyStore
-from coordinator.policies.timetable import Timetable
-from coordinator.policies.timing import Cron
-from coordinator.repositories.access import Lane, Repositories, RepositoryHandle
-from coordinator.upkeep.queue import WorkQueue
-from coordinator.upkeep.scheduler import Scheduler
 from dev.harness.waiting import async_until
 from quiesce import errors, models, reasons
 from quiesce.client import AsyncCoordinator
@@ -34,6 +25,15 @@ from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JobState
+from quiesce_coordinator.api.policies import PoliciesService
+from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns
+from quiesce_coordinator.policies.spec import normalize_spec
+from quiesce_coordinator.policies.store import POLICIES, PolicyStore
+from quiesce_coordinator.policies.timetable import Timetable
+from quiesce_coordinator.policies.timing import Cron
+from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
+from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.snapshot.manifest import PolicyDocument
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
@@ -299,7 +299,7 @@ async def test_failed_run_is_retried_then_alarms_until_success(
 async def test_a_run_that_cannot_begin_fails_or_waits(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordinator.upkeep.scheduler.RETRY_PAUSE_S", 0.05)
+    monkeypatch.setattr("quiesce_coordinator.upkeep.scheduler.RETRY_PAUSE_S", 0.05)
     coordinator, client = running
     # A run that can never succeed counts as failed.
     wrong = make_policy_spec("wrong")

@@ -15,10 +15,6 @@ from typing import Any, TypeVar, cast
 import pytest
 from msgspec.structs import replace
 
-from coordinator.api import snapshot_records as records
-from coordinator.api.snapshot_records import SnapshotRecordsService
-from coordinator.repositories.access import Repositories
-from coordinator.repositories.statements import StatementSearch
 from dev.harness.waiting import async_until
 from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator, Coordinator
@@ -32,6 +28,10 @@ from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
 from quiesce.v1.record_pb2 import RecordId
 from quiesce.v1.snapshot_pb2 import GetSnapshotRequest
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
+from quiesce_coordinator.api import snapshot_records as records
+from quiesce_coordinator.api.snapshot_records import SnapshotRecordsService
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint

@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from prometheus_client import Metric
 
-from coordinator.health.receiver import AlarmReceiver
 from quiesce import reasons
+from quiesce_coordinator.health.receiver import AlarmReceiver
 from quiesce_core.daemon import metrics, process
 from quiesce_core.daemon.metrics import build_request_metrics, build_unlabeled_gauge, serve_metrics
 from quiesce_core.daemon.process import HeapTrimmer, read_resident_bytes

@@ -10,13 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.health.conditions import Condition, ConditionKind
-from coordinator.health.rules import find_conditions
-from coordinator.health.state import HealthState
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_coordinator.health.conditions import Condition, ConditionKind
+from quiesce_coordinator.health.rules import find_conditions
+from quiesce_coordinator.health.state import HealthState
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
 from quiesce_core.repository.keys.keys import create_repository

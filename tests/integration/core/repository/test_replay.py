@@ -15,10 +15,6 @@ from typing import Any
 
 import pytest
 
-from coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
-from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.temporary_cluster import TemporaryCluster
-from coordinator.state.scratch import ScratchDirectory
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.limits import BATCH_BYTES
@@ -29,6 +25,10 @@ from quiesce.v1.change_pb2 import Change
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce_coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
+from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
+from quiesce_coordinator.state.scratch import ScratchDirectory
 from quiesce_core.daemon.ports import find_free_port
 from quiesce_core.repository.snapshots import changed_pages
 from quiesce_core.repository.snapshots.changed_pages import SpillFile
@@ -358,7 +358,7 @@ async def test_drill_node_takes_another_port_if_the_first_is_in_use(
     cluster = TemporaryCluster(ScratchDirectory(tmp_path / "scratch"), idle_s=60)
     with socket.create_server(("127.0.0.1", port := find_free_port())):
         ports = [find_free_port(), port]
-        monkeypatch.setattr("coordinator.jobs.drill.temporary_cluster.find_free_port", ports.pop)
+        monkeypatch.setattr("quiesce_coordinator.jobs.drill.temporary_cluster.find_free_port", ports.pop)
         await cluster.start(manifest)
     await cluster.restore(source.repository.location, Protection().to_message(), "s1", lambda _: None)
     counts = await cluster.count()

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from coordinator.jobs.restore import plan_restore
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce_coordinator.jobs.restore import plan_restore
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import generate_key, rotate_keys
 from quiesce_core.repository.removal import remove_snapshot

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 
-from coordinator.standby.supervisor import read_source_end
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeRoleRequest, WatchResponse
 from quiesce.v1.record_pb2 import OpenSessionRequest
+from quiesce_coordinator.standby.supervisor import read_source_end
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.schema.system import SYSTEM

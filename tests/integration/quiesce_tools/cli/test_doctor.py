@@ -16,9 +16,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
 from quiesce.errors import InvalidConfiguration
 from quiesce.v1.health_pb2 import HealthReport
+from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_tools.cli.doctor import Diagnosis, DoctorCheck, Problem, host, run_checks
 from quiesce_tools.cli.doctor.cluster import diagnose_cluster

@@ -2,7 +2,7 @@
 
 import sys
 
-if "coordinator.jobs.recovery.child" in sys.orig_argv:
+if "quiesce_coordinator.jobs.recovery.child" in sys.orig_argv:
     from quiesce_core.recovery import worksheet, writer
 
     writer.MAX_ATOMIC_TASKS = 3

@@ -14,14 +14,6 @@ from unittest.mock import ANY
 import pytest
 from msgspec.structs import replace
 
-from coordinator.policies.policies import BackupPolicy
-from coordinator.policies.store import PolicyStore
-from coordinator.repositories.lineage import WindowMark
-from coordinator.state.change_log import fetch_change_log
-from coordinator.upkeep import archiver
-from coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
-from coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
-from coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from dev.harness.archives import read_timeline
 from dev.harness.waiting import async_until
 from quiesce import delete, errors, reasons
@@ -29,6 +21,14 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.peer_pb2 import Command, Outcome
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.repositories.lineage import WindowMark
+from quiesce_coordinator.state.change_log import fetch_change_log
+from quiesce_coordinator.upkeep import archiver
+from quiesce_coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
+from quiesce_coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver
+from quiesce_coordinator.upkeep.window import WindowPromise, WindowState, assess_window, describe_timeline
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd

@@ -10,14 +10,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.policies.policies import BackupPolicy
-from coordinator.policies.store import PolicyStore
-from coordinator.repositories.access import Repositories
-from coordinator.upkeep.queue import WorkQueue
-from coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
-from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce.errors import RepositoryMissing
 from quiesce.text import clock_ms
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.removal import remove_snapshot

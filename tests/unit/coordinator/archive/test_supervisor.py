@@ -11,15 +11,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.policies.policies import BackupPolicy, RunKind
-from coordinator.repositories.access import Repositories
-from coordinator.state.change_log import fetch_change_log
-from coordinator.upkeep import supervisor
-from coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask, ArchiveStateStore
-from coordinator.upkeep.queue import WorkQueue
 from quiesce import reasons
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms
+from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.state.change_log import fetch_change_log
+from quiesce_coordinator.upkeep import supervisor
+from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask, ArchiveStateStore
+from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_context, new_repository

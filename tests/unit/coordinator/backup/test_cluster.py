@@ -8,8 +8,6 @@ from typing import Any, cast
 
 import pytest
 
-from coordinator.jobs.backup.cluster import survey_cluster
-from coordinator.jobs.restore import NewMembers, check_members, restore_cluster, survey_new_members
 from quiesce import errors, reasons
 from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
@@ -22,6 +20,8 @@ from quiesce.v1.node_pb2 import (
     RestoreNodeRequest,
     RestoreProgress,
 )
+from quiesce_coordinator.jobs.backup.cluster import survey_cluster
+from quiesce_coordinator.jobs.restore import NewMembers, check_members, restore_cluster, survey_new_members
 from quiesce_core.server.daemon_client import DaemonAdmin
 from tests.support.errors import raises_error
 
@@ -164,7 +164,7 @@ async def test_restore_succeeds_if_only_the_last_message_is_lost() -> None:
 async def test_restore_fails_if_disconnected_node_is_not_in_new_cluster(
     cluster_id: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("coordinator.jobs.restore.CONFIRM_TIMEOUT_S", 0.5)
+    monkeypatch.setattr("quiesce_coordinator.jobs.restore.CONFIRM_TIMEOUT_S", 0.5)
     with raises_error(reasons.restore_incomplete, match="Broken pipe"):
         await collect(DisconnectingNodes(cluster_id))
 

@@ -6,7 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.jobs.backup.replicas import (
+from quiesce import reasons
+from quiesce.errors import ClusterDegraded, ErrorKind, LeaseInUse
+from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
+from quiesce_coordinator.jobs.backup.replicas import (
     LAG_STEP,
     ClusterSurvey,
     CurrentLease,
@@ -15,9 +18,6 @@ from coordinator.jobs.backup.replicas import (
     choose_replica,
     rank_candidates,
 )
-from quiesce import reasons
-from quiesce.errors import ClusterDegraded, ErrorKind, LeaseInUse
-from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
 from tests.support.errors import raises_error
 
 

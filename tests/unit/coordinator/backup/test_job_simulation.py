@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from coordinator.jobs.backup.lease import build_lease_owner
-from coordinator.jobs.backup.timeouts import BackupStep
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
+from quiesce_coordinator.jobs.backup.lease import build_lease_owner
+from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 from tests.support.coordinator.job_world import World
 from tests.support.sampling import EXHAUSTIVE
 

@@ -9,16 +9,21 @@ from unittest import mock
 import msgspec
 import pytest
 
-from coordinator.jobs.results import build_job_error
-from coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
-from coordinator.state.cluster_watch import find_replacement_cluster
-from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, plan_repository_retention, remove_expired_snapshot
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, NotAllowed, UnknownSnapshot, is_error
 from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce.v1.snapshot_pb2 import HandOverSnapshotsRequest
+from quiesce_coordinator.jobs.results import build_job_error
+from quiesce_coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions
+from quiesce_coordinator.state.cluster_watch import find_replacement_cluster
+from quiesce_coordinator.upkeep.pruner import (
+    CopyConstraints,
+    SnapshotOwner,
+    plan_repository_retention,
+    remove_expired_snapshot,
+)
 from quiesce_core.repository import open_repository
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller
 from quiesce_core.snapshot.lineage import Lineage

@@ -1,9 +1,9 @@
 """The classes of the failures of backup jobs."""
 
-from coordinator.jobs.backup.attempt import is_replica_fault
-from coordinator.jobs.backup.timeouts import BackupStep
 from quiesce import reasons
 from quiesce.errors import NoAnswer, RepositoryFull
+from quiesce_coordinator.jobs.backup.attempt import is_replica_fault
+from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 
 
 def test_replica_faults_include_subclasses() -> None:

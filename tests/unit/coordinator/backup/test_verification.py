@@ -12,15 +12,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.jobs.backup.cluster import ReplicaVerification
-from coordinator.jobs.backup.history import find_diverged_nodes, find_recently_failed_nodes
-from coordinator.jobs.backup.replicas import ReplicaComparison, ReplicaContentId, compare_replicas
-from coordinator.jobs.results import build_job_error
 from quiesce import reasons
 from quiesce.errors import DamagedStore, Unavailable, is_error
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce_coordinator.jobs.backup.cluster import ReplicaVerification
+from quiesce_coordinator.jobs.backup.history import find_diverged_nodes, find_recently_failed_nodes
+from quiesce_coordinator.jobs.backup.replicas import ReplicaComparison, ReplicaContentId, compare_replicas
+from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.checksums import digest_definitions, digest_tallies
 from tests.support.cluster.backups import BackupCluster

@@ -11,15 +11,6 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from coordinator.api.jobs import DrillsService, JobsService
-from coordinator.api.policies import PoliciesService, policy_to_message
-from coordinator.jobs.drill.drill import DrillTimeouts
-from coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
-from coordinator.policies.policies import BackupPolicy
-from coordinator.state.jobs import is_running
-from coordinator.upkeep.queue import WorkQueue
-from coordinator.upkeep.results import UpkeepResults
-from coordinator.upkeep.scheduler import Scheduler
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
@@ -29,6 +20,15 @@ from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.policy_pb2 import GetPolicyRequest
+from quiesce_coordinator.api.jobs import DrillsService, JobsService
+from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
+from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
+from quiesce_coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.state.jobs import is_running
+from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.results import UpkeepResults
+from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.storage import format_manifest_name
 from quiesce_core.repository.upkeep.summary import read_verified_times

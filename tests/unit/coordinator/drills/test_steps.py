@@ -16,21 +16,27 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.config import get_default_drill_directory
-from coordinator.jobs.drill.drill import ARCHIVE_STEPS, DrillStep, DrillTimeouts, RunningDrill, find_check_mismatch
-from coordinator.jobs.drill.jobs import build_drill_job
-from coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
-from coordinator.jobs.results import build_job_error
-from coordinator.jobs.runner import JobRunner
-from coordinator.state.documents import StoredDocument
-from coordinator.state.jobs import is_running
-from coordinator.state.scratch import ScratchDirectory
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind, FileUnusable, is_error
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce_coordinator.config import get_default_drill_directory
+from quiesce_coordinator.jobs.drill.drill import (
+    ARCHIVE_STEPS,
+    DrillStep,
+    DrillTimeouts,
+    RunningDrill,
+    find_check_mismatch,
+)
+from quiesce_coordinator.jobs.drill.jobs import build_drill_job
+from quiesce_coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
+from quiesce_coordinator.jobs.results import build_job_error
+from quiesce_coordinator.jobs.runner import JobRunner
+from quiesce_coordinator.state.documents import StoredDocument
+from quiesce_coordinator.state.jobs import is_running
+from quiesce_coordinator.state.scratch import ScratchDirectory
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot

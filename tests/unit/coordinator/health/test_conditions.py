@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from coordinator.health.conditions import ConditionKind
-from coordinator.health.standby_rules import check_standby
-from coordinator.health.state import HealthState
-from coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY_INTERVAL_MS
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce_coordinator.health.conditions import ConditionKind
+from quiesce_coordinator.health.standby_rules import check_standby
+from quiesce_coordinator.health.state import HealthState
+from quiesce_coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY_INTERVAL_MS
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
 from tests.e2e.conditions.condition_cases import CASES
 

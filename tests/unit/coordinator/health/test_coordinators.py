@@ -1,6 +1,6 @@
 """Which coordinators the status lists."""
 
-from coordinator.health.coordinators import CoordinatorRegistry
+from quiesce_coordinator.health.coordinators import CoordinatorRegistry
 from tests.support.cluster import InProcessCluster
 
 

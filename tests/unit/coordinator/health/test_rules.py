@@ -6,16 +6,6 @@ from typing import Any
 
 import pytest
 
-from coordinator.health.conditions import ConditionKind, Severity
-from coordinator.health.coordinators import CoordinatorRecord, is_obsolete
-from coordinator.health.monitor import find_working_buckets
-from coordinator.health.rules import find_conditions
-from coordinator.health.state import ClockOffset, HealthState, build_archive_status
-from coordinator.policies.policies import CopyState, RunKind
-from coordinator.upkeep.archive_state import ArchiveProgress, ArchiveState
-from coordinator.upkeep.repository_monitor import RepositoryInventory
-from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
-from coordinator.upkeep.window import WindowState
 from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
@@ -23,6 +13,16 @@ from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_coordinator.health.conditions import ConditionKind, Severity
+from quiesce_coordinator.health.coordinators import CoordinatorRecord, is_obsolete
+from quiesce_coordinator.health.monitor import find_working_buckets
+from quiesce_coordinator.health.rules import find_conditions
+from quiesce_coordinator.health.state import ClockOffset, HealthState, build_archive_status
+from quiesce_coordinator.policies.policies import CopyState, RunKind
+from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiveState
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
+from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
+from quiesce_coordinator.upkeep.window import WindowState
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from quiesce_core.repository.archive.window import Period
 from quiesce_core.server.expiry import CertificateExpiry

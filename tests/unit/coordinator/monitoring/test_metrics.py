@@ -12,17 +12,17 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from prometheus_client import Metric
 
-from coordinator.config import parse_coordinator_config
-from coordinator.health.conditions import ConditionKind
-from coordinator.health.metrics import build_metrics
-from coordinator.health.monitor import FreeSpaceReader, HealthMonitor
-from coordinator.health.state import HealthState, RepositorySpace
-from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
-from coordinator.policies.timetable import Timetable
-from coordinator.upkeep.queue import WorkQueue
-from coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce.errors import NoLeader
 from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from quiesce_coordinator.config import parse_coordinator_config
+from quiesce_coordinator.health.conditions import ConditionKind
+from quiesce_coordinator.health.metrics import build_metrics
+from quiesce_coordinator.health.monitor import FreeSpaceReader, HealthMonitor
+from quiesce_coordinator.health.state import HealthState, RepositorySpace
+from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
+from quiesce_coordinator.policies.timetable import Timetable
+from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import AnyRepositories, make_context, make_monitor
 from tests.support.coordinator.specs import make_spec

@@ -12,16 +12,6 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.api.jobs import JobsService
-from coordinator.api.recoveries import RecoveriesService
-from coordinator.jobs.manager import JobManager
-from coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, RecoveryHandler
-from coordinator.jobs.recovery.model import HIDDEN_TEXT
-from coordinator.jobs.recovery.uploads import SnapshotUploads
-from coordinator.jobs.results import build_failure
-from coordinator.state.jobs import MAX_ENDED_JOBS
-from coordinator.state.leadership import Leadership, run_while_leading
-from coordinator.state.spool import Spool
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind, is_error
@@ -30,6 +20,16 @@ from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT
 from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
 from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
+from quiesce_coordinator.api.jobs import JobsService
+from quiesce_coordinator.api.recoveries import RecoveriesService
+from quiesce_coordinator.jobs.manager import JobManager
+from quiesce_coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, RecoveryHandler
+from quiesce_coordinator.jobs.recovery.model import HIDDEN_TEXT
+from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
+from quiesce_coordinator.jobs.results import build_failure
+from quiesce_coordinator.state.jobs import MAX_ENDED_JOBS
+from quiesce_coordinator.state.leadership import Leadership, run_while_leading
+from quiesce_coordinator.state.spool import Spool
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.repositories.threads import MAX_THREADS
 from dev.harness.waiting import async_until
 from quiesce.errors import RepositoryBusy, RepositoryMissing, RepositoryStalled
+from quiesce_coordinator.repositories.threads import MAX_THREADS
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.storage.link import get_link

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from coordinator.upkeep.results import WorkKind
 from quiesce import reasons
 from quiesce.text import DAY_MS
+from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import storage
 from tests.support.cluster import InProcessCluster

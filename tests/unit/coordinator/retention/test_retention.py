@@ -19,11 +19,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.api.snapshots import RetentionService
-from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
-from coordinator.policies.retention import RetentionCandidate, plan_retention
-from coordinator.policies.timetable import Timetable
-from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
@@ -32,6 +27,11 @@ from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import DAY_MS
 from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
+from quiesce_coordinator.api.snapshots import RetentionService
+from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
+from quiesce_coordinator.policies.retention import RetentionCandidate, plan_retention
+from quiesce_coordinator.policies.timetable import Timetable
+from quiesce_coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.snapshot.manifest import decode_manifest

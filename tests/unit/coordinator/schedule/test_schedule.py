@@ -15,10 +15,18 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from coordinator.policies.timetable import CancelRun, RaiseAlarm, RunRetry, Schedule, SkipRuns, StartRun, Timetable
-from coordinator.policies.timing import Cron, FixedInterval
 from quiesce.errors import InvalidRequest
 from quiesce.v1 import policy_pb2
+from quiesce_coordinator.policies.timetable import (
+    CancelRun,
+    RaiseAlarm,
+    RunRetry,
+    Schedule,
+    SkipRuns,
+    StartRun,
+    Timetable,
+)
+from quiesce_coordinator.policies.timing import Cron, FixedInterval
 from tests.support.sampling import examples, sample
 
 BERLIN = ZoneInfo("Europe/Berlin")

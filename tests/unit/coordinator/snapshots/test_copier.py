@@ -11,10 +11,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from coordinator.policies.policies import RunKind
-from coordinator.upkeep import copier
 from dev.harness.waiting import async_until
 from quiesce.errors import DamagedObject
+from quiesce_coordinator.policies.policies import RunKind
+from quiesce_coordinator.upkeep import copier
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_snapshot

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 
-from coordinator.repositories.statements import StatementSearch
 from quiesce import reasons
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
 from quiesce_core.snapshot.lineage import Lineage
 from tests.support.core.archived_site import ArchivedSite

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.state.documents import DocumentClass, DocumentStore
-from coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
 from dev.harness.waiting import async_until
 from quiesce import errors
+from quiesce_coordinator.state.documents import DocumentClass, DocumentStore
+from quiesce_coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.config import parse_coordinator_config
 from quiesce.errors import InvalidConfiguration, InvalidRequest, UnsupportedAddress
 from quiesce.v1.node_pb2 import Member, RestoreNodeRequest
+from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_core.base.paths import (
     parse_repository_address,
     resolve_local_path,

@@ -13,11 +13,11 @@ import pytest
 import yaml
 from msgspec.structs import replace
 
-from coordinator.config import KEYS as COORDINATOR_KEYS
-from coordinator.config import parse_coordinator_config
 from quiesce import reasons
 from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, InvalidConfiguration, RepositoryMissing
+from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
+from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_key_file, read_kit

@@ -16,10 +16,10 @@ import yaml
 from rich.console import Console
 
 import quiesce
-from coordinator.jobs.backup.impact import describe_impact
 from quiesce import reasons
 from quiesce.errors import UnknownDatabase
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
+from quiesce_coordinator.jobs.backup.impact import describe_impact
 from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.daemon.process import configure_logs
 from quiesce_tools.cli.formatting import build_impact_properties

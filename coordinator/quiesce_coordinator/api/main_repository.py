@@ -1,0 +1,75 @@
+"""Puts the main repository into each request that names no repository.
+
+After a failover, the repository `default` may be lost with its site. Commands must then use the repository that gets
+the backups, without an option and without a change of the configuration.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from functools import partial
+from typing import Any
+
+from quiesce.errors import QuiesceError
+from quiesce.v1.drill_pb2 import RunDrillRequest
+from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.snapshot_pb2 import ListRepositoriesRequest
+from quiesce_coordinator.health.monitor import HealthMonitor
+from quiesce_coordinator.policies.policies import choose_main_repository
+from quiesce_coordinator.upkeep.queue import UpkeepContext
+from quiesce_core.base.paths import DEFAULT_REPOSITORY
+from quiesce_core.server.admission import RequestHook
+
+# Snapshots must stay readable while the cluster is down or waits for a restore.
+_READ_TIMEOUT_S = 1.0
+# One query makes thousands of these calls after it has opened a snapshot, so they reuse a recent choice.
+_PAGE_READS = {f"/quiesce.v1.SnapshotRecords/{name}" for name in ("ListPages", "ReadPages", "Get", "ReadSegments")}
+_PAGE_READ_MAX_AGE_S = 30.0
+
+
+class MainRepository:
+    """Finds the main repository. If the cluster does not answer in time, the last facts of `monitor` decide."""
+
+    def __init__(self, context: UpkeepContext, monitor: HealthMonitor) -> None:
+        self._context = context
+        self._monitor = monitor
+        self._name = DEFAULT_REPOSITORY
+        self._chosen_s = -math.inf
+
+    def build_hook(self, method: str) -> RequestHook | None:
+        """Return the hook for the requests of a method, or None if there is no other repository than `default`."""
+        if self._context.repositories.configured.keys() <= {DEFAULT_REPOSITORY}:
+            return None
+        return partial(self._complete_request, _PAGE_READ_MAX_AGE_S if method in _PAGE_READS else 0.0)
+
+    async def _complete_request(self, max_age_s: float, request: Any) -> None:
+        if not _means_main_repository(request):
+            return
+        if time.monotonic() - self._chosen_s >= max_age_s:
+            self._name = await self._choose_name()
+            self._chosen_s = time.monotonic()
+        if self._name != DEFAULT_REPOSITORY:
+            request.repository = self._name
+
+    async def _choose_name(self) -> str:
+        try:
+            async with asyncio.timeout(_READ_TIMEOUT_S):
+                policies = await self._context.policies.load_policies()
+                replication = await self._context.client.admin.get_replication()
+        except (QuiesceError, TimeoutError):
+            policies = list(self._monitor.state.policies or ())
+            replication = self._monitor.state.replication
+        return choose_main_repository(policies, replication)
+
+
+def _means_main_repository(request: object) -> bool:
+    """Return whether a request has an empty `repository` that does not mean all repositories, a file or a policy."""
+    if getattr(request, "repository", None) != "" or isinstance(request, ListRepositoriesRequest):
+        return False
+    if isinstance(request, RecoverRequest):
+        return not request.upload_id
+    if isinstance(request, RunDrillRequest):
+        return not request.policy
+    return True

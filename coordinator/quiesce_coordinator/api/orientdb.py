@@ -1,0 +1,172 @@
+"""The gRPC service for imports and exports."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import shutil
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
+from quiesce.v1 import orientdb_pb2
+from quiesce.v1.access_pb2 import RIGHT_SCHEMA
+from quiesce.v1.orientdb_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
+from quiesce.v1.orientdb_pb2_grpc import OrientDbFilesServicer
+from quiesce_coordinator.api.streams import FileCall
+from quiesce_coordinator.state.spool import Spool, SpoolDirectory
+from quiesce_core.daemon.child_protocol import Report
+from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
+from quiesce_core.server.access import CALLER, authorize_stream_header
+from quiesce_core.server.calls import Context
+
+ORIENTDB_FILES_SERVICE = orientdb_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
+CHUNK_BYTES = 256 << 10
+_SIZE_POLL_S = 0.2
+# After SIGTERM an import rolls back its work, and gives up after 30 s.
+IMPORT = ChildProgram("import", "quiesce_tools.children.orientdb:import_file", ImportResponse, grace_s=40.0)
+EXPORT = ChildProgram("export", "quiesce_tools.children.orientdb:export_file", ExportResponse)
+
+
+class ImportTask(msgspec.Struct, frozen=True):
+    """The input of an import's process. `cluster` has the addresses of the nodes."""
+
+    cluster: str
+    file: Path
+    header: ImportHeader
+
+
+class ExportTask(msgspec.Struct, frozen=True):
+    """The input of an export's process. `cluster` has the addresses of the nodes."""
+
+    cluster: str
+    file: Path
+    request: ExportRequest
+
+
+class OrientDbFilesService(OrientDbFilesServicer):
+    """Implements `OrientDbFiles` of orientdb.proto.
+
+    Args:
+        spool: the directory for the files.
+        cluster: addresses of the nodes.
+        stall_s: maximum time in which the caller sends or accepts no message.
+        idle_s: maximum time without a report of the child process.
+    """
+
+    def __init__(self, *, spool: Spool, cluster: Sequence[str], stall_s: float, idle_s: float) -> None:
+        self._spool = spool
+        self._cluster = ",".join(cluster)
+        self._stall_s = stall_s
+        self._idle_s = idle_s
+        # Tasks that wait until child processes have rolled back their work.
+        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+
+    async def stop(self, limit_s: float) -> None:
+        """Wait `limit_s` seconds at most until child processes have rolled back their work."""
+        if self._cleanup_tasks:
+            await asyncio.wait(self._cleanup_tasks, timeout=limit_s)
+
+    async def Import(  # type: ignore[override]  # noqa: N802 - it writes to its context, which can be waited for
+        self,
+        request_iterator: AsyncIterator[ImportRequest],  # noqa: ARG002
+        context: Context,
+    ) -> None:
+        """Receive a file, then import it."""
+        call = FileCall(context, self._stall_s)
+        header: ImportHeader = await call.read_header()
+        # The guard has only seen the call, and not the name of the database.
+        authorize_stream_header(header, RIGHT_SCHEMA)
+        with self._allocate_directory() as (directory, resources):
+            file = directory.path / "file"
+            await call.receive_file(directory, file, ImportResponse)
+            async for response in await self._start_child(resources, IMPORT, ImportTask(self._cluster, file, header)):
+                await call.send(response)
+
+    async def Export(self, request: ExportRequest, context: Context) -> None:  # type: ignore[override]  # noqa: N802
+        """Export to a file, then send it."""
+        call = FileCall(context, self._stall_s)
+        with self._allocate_directory() as (directory, resources):
+            path = directory.path / ("file.json" if request.plain else "file.json.gz")
+            child = await self._start_child(resources, EXPORT, ExportTask(self._cluster, path, request))
+            report_parts = []
+            async with _enforce_spool_limit(directory):
+                async for response in child:
+                    if response.report:
+                        report_parts.append(response)
+                    else:
+                        await call.send(response)
+            with path.open("rb") as stream:
+                while data := await asyncio.to_thread(stream.read, CHUNK_BYTES):
+                    await call.send(ExportResponse(data=data))
+            for part in report_parts:
+                await call.send(part)
+
+    @contextlib.contextmanager
+    def _allocate_directory(self) -> Iterator[tuple[SpoolDirectory, contextlib.AsyncExitStack]]:
+        """Provide a directory for one call, and the stack for its child. They are cleaned up in the background."""
+        resources = contextlib.AsyncExitStack()
+        directory = resources.enter_context(self._spool.allocate_directory())
+        # Deleting large files takes time, and the pools of the spool must stay on the event loop.
+        resources.push_async_callback(asyncio.to_thread, shutil.rmtree, directory.path, ignore_errors=True)
+        try:
+            yield directory, resources
+        except ChildFailed as failure:
+            raise reasons.import_export_failed(detail=failure) from failure
+        finally:
+            task = asyncio.create_task(resources.aclose())
+            self._cleanup_tasks.add(task)
+            task.add_done_callback(self._cleanup_tasks.discard)
+
+    async def _start_child(
+        self, resources: contextlib.AsyncExitStack, program: ChildProgram[Report], task: ImportTask | ExportTask
+    ) -> Child[Report]:
+        user = caller.name if (caller := CALLER.get()) else ""
+        child = run_child(program, task, silence_s=self._idle_s, directory=task.file.parent, user=user)
+        return await resources.enter_async_context(child)
+
+
+@contextlib.asynccontextmanager
+async def _enforce_spool_limit(directory: SpoolDirectory) -> AsyncIterator[None]:
+    """Count the bytes that a child process writes while the block runs.
+
+    Raises:
+        SpoolFull: there are too many bytes. The block is cancelled.
+    """
+    task = asyncio.current_task()
+    assert task is not None  # noqa: S101 - a handler runs in one
+    refusals: list[QuiesceError] = []
+
+    async def watch_size() -> None:
+        while True:
+            try:
+                directory.reserve_up_to(await asyncio.to_thread(_measure_directory_bytes, directory.path))
+            except QuiesceError as error:
+                if not is_error(error, reasons.spool_full):
+                    raise
+                refusals.append(error)
+                task.cancel()
+                return
+            await asyncio.sleep(_SIZE_POLL_S)
+
+    watch_task = asyncio.create_task(watch_size())
+    try:
+        yield
+    except asyncio.CancelledError:
+        if not refusals:
+            raise
+        task.uncancel()
+        raise refusals[0] from None
+    finally:
+        watch_task.cancel()
+
+
+def _measure_directory_bytes(directory: Path) -> int:
+    size = 0
+    for path in directory.iterdir():
+        with contextlib.suppress(FileNotFoundError):
+            size += path.stat().st_size
+    return size

@@ -1,0 +1,372 @@
+"""The coordinator daemon: how its parts are connected, and its life from start to SIGTERM."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+import time
+from functools import partial
+
+import structlog
+from prometheus_client import Metric
+
+from quiesce.text import clock_ms
+from quiesce.v1 import (
+    health_pb2_grpc,
+    job_pb2_grpc,
+    orientdb_pb2_grpc,
+    policy_pb2_grpc,
+    retention_pb2_grpc,
+    snapshot_pb2_grpc,
+    snapshot_records_pb2_grpc,
+    standby_pb2_grpc,
+)
+from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
+from quiesce_coordinator.api.callers import CallerCache
+from quiesce_coordinator.api.forwarding import LeaderForwarder
+from quiesce_coordinator.api.jobs import (
+    BACKUPS_SERVICE,
+    DRILLS_SERVICE,
+    JOBS_SERVICE,
+    BackupsService,
+    DrillsService,
+    JobsService,
+)
+from quiesce_coordinator.api.main_repository import MainRepository
+from quiesce_coordinator.api.orientdb import ORIENTDB_FILES_SERVICE, OrientDbFilesService
+from quiesce_coordinator.api.policies import POLICIES_SERVICE, PoliciesService
+from quiesce_coordinator.api.recoveries import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
+from quiesce_coordinator.api.snapshot_records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
+from quiesce_coordinator.api.snapshots import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
+from quiesce_coordinator.config import CoordinatorConfig
+from quiesce_coordinator.health.alerts import read_clocks
+from quiesce_coordinator.health.heartbeats import Heartbeats
+from quiesce_coordinator.health.metrics import build_metrics
+from quiesce_coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
+from quiesce_coordinator.health.webhook import Webhook
+from quiesce_coordinator.jobs.backup.cluster import read_majority_clock_ms
+from quiesce_coordinator.jobs.backup.jobs import BackupHandler
+from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
+from quiesce_coordinator.jobs.drill.jobs import DrillHandler, remove_drill_leftovers
+from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
+from quiesce_coordinator.jobs.manager import JobManager
+from quiesce_coordinator.jobs.recovery.jobs import RecoveryHandler
+from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
+from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_coordinator.repositories.statements import StatementSearch
+from quiesce_coordinator.standby.fencing import Fencing
+from quiesce_coordinator.standby.reporting import StandbyReporter, StandbyWatcher
+from quiesce_coordinator.standby.supervisor import StandbySupervisor
+from quiesce_coordinator.standby.switchover import STANDBY_SERVICE, StandbyService
+from quiesce_coordinator.state.cluster_watch import translate_wrong_cluster, watch_cluster_members
+from quiesce_coordinator.state.jobs import JobStore
+from quiesce_coordinator.state.leadership import Leadership, run_while_leading
+from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_coordinator.state.spool import Spool
+from quiesce_coordinator.upkeep.copier import Copier
+from quiesce_coordinator.upkeep.pruner import Pruner
+from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
+from quiesce_coordinator.upkeep.results import WorkKind
+from quiesce_coordinator.upkeep.scheduler import Scheduler
+from quiesce_coordinator.upkeep.supervisor import ArchiverSettings, ArchiveSupervisor
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
+from quiesce_core.daemon.process import notify_systemd, report_ready_to_systemd, schedule_forced_exit
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.server.role_guard import build_role_check
+from quiesce_core.server.server import RpcServer
+
+log = structlog.get_logger()
+
+# Some of their calls need the leader. Other coordinators forward those.
+SERVICES = [
+    JOBS_SERVICE,
+    BACKUPS_SERVICE,
+    SNAPSHOTS_SERVICE,
+    POLICIES_SERVICE,
+    DRILLS_SERVICE,
+    RETENTION_SERVICE,
+    RECOVERIES_SERVICE,
+]
+# These work on every coordinator, not only on the leader.
+LEADERLESS_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE, STANDBY_SERVICE]
+# The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
+# coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
+STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
+_MIN_RELEASE_S = 0.3
+STOP_CALLS_S = 0.5
+# If an import cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
+STOP_IMPORTS_S = 2.0
+# `quiesce import` reports nothing while it puts a merged import into service. That step may take ten minutes.
+IMPORT_EXPORT_IDLE_S = 660.0
+READY_POLL_S = 0.1
+_FIRST_REFRESH_WAIT_S = 5.0
+# A service name that exists for health checks only.
+VERIFICATION_SERVICE = "quiesce.verification"
+
+
+async def serve(config: CoordinatorConfig) -> None:
+    """Run until SIGTERM or SIGINT.
+
+    Raises:
+        AddressInUse: another process listens on `listen`.
+    """
+    stop = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    for signal_number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(signal_number, stop.set)
+    heartbeats = Heartbeats(config.heartbeats, config.standby_heartbeat)
+    heartbeats_task = asyncio.create_task(heartbeats.run())
+    webhook = Webhook(config.webhook, coordinator=config.own_name, clock=read_clocks) if config.webhook else None
+    try:
+        while not stop.is_set():
+            async with DaemonClient(config.cluster, name="coordinator") as client:
+                await RunningCoordinator(config, client, heartbeats).run(stop, webhook)
+        if webhook is not None:
+            await webhook.report_stop()
+    finally:
+        heartbeats_task.cancel()
+
+
+class RunningCoordinator:
+    """The parts of a coordinator for one life of the cluster. They are built layer by layer, from the bottom."""
+
+    def __init__(self, config: CoordinatorConfig, client: DaemonClient, heartbeats: Heartbeats) -> None:
+        self._config = config
+        self._client = client
+        self._stall_s = config.timeouts.stall_ms / 1000
+        translate_error = partial(translate_wrong_cluster, client, config.cluster, config.own_address)
+        self._server = RpcServer(config.listen, translate_error=translate_error)
+        if (authorizer := self._server.authorizer) is not None:
+            callers = CallerCache(client.users)
+            authorizer.authenticate_user, authorizer.find_cached_user = callers.find_caller, callers.find_cached_caller
+        self._leadership = Leadership(
+            client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
+        )
+        policies, backups = PolicyStore(client), JobStore(client, JOB_KIND_BACKUP)
+        repositories = Repositories(
+            client,
+            config.repositories,
+            config.profiled_addresses,
+            self._stall_s,
+            policies.build_manifest_documents,
+            authorizer.list_authority_fingerprints if authorizer is not None else list,
+        )
+        context = UpkeepContext(client, policies, repositories, LineageChecker(client, backups), clock_ms)
+        self._build_jobs(context, backups)
+        self._build_upkeep(context, heartbeats)
+        list_backups = partial(self._jobs.list_jobs, JOB_KIND_BACKUP)
+        self._monitor = HealthMonitor(config, context, self._leadership, self._queue, self._checks, list_backups)
+        self._forwarder = LeaderForwarder(self._leadership, self._jobs, get_daemon_credentials())
+        self._server.intake.wrap_handler = self._forwarder.wrap_handler
+        self._server.intake.hook_builders += [
+            partial(build_role_check, client.admin.get_replication),
+            MainRepository(context, self._monitor).build_hook,
+        ]
+        self._add_services(context)
+
+    def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:
+        config, client, repositories, admission = (
+            self._config,
+            self._client,
+            context.repositories,
+            self._server.admission,
+        )
+        self._backups = BackupHandler(client, backups, repositories, context.lineage_checker, config.timeouts)
+        self._statements = StatementSearch(client, context.lineage_checker, context.policies.is_archive_paused)
+        processes = RecoveryProcesses(
+            cluster=config.cluster,
+            repositories=repositories,
+            lineage_checker=context.lineage_checker,
+            statements=self._statements,
+            directory=config.spool_directory / "recoveries",
+            admission=admission,
+            max_bytes=config.spool_limit,
+            stall_s=self._stall_s,
+        )
+        self._recoveries = RecoveryHandler(client, processes, admission)
+        self._drill_scratch = ScratchDirectory(config.drill_directory, "drill")
+        make_cluster = partial(TemporaryCluster, self._drill_scratch, idle_s=self._stall_s)
+        drills = DrillHandler(client, repositories, make_cluster, DrillTimeouts(stall_ms=config.timeouts.stall_ms))
+        handlers = [self._backups, self._recoveries, drills]
+        self._jobs = JobManager(
+            handlers, self._leadership, admission, repositories.known.load, ", ".join(config.cluster)
+        )
+        self._jobs.add_end_listener(self._handle_ended_job)
+
+    def _build_upkeep(self, context: UpkeepContext, heartbeats: Heartbeats) -> None:
+        config, throttle = self._config, Throttle(self._config.copy_rate_limit)
+        self._scheduler = Scheduler(context, self._jobs, heartbeats.report_snapshot)
+        self._queue = WorkQueue(context)
+        start_backup = self._scheduler.start_manual_backup
+        self._checks = RepositoryMonitor(context, self._queue, start_backup, throttle, config.scrub_period_ms)
+        self._pruner = Pruner(context, partial(read_majority_clock_ms, self._client.admin), config.garbage_grace_ms)
+        self._copier = Copier(context, throttle, self._checks.add_file)
+        settings = ArchiverSettings(config.cluster, config.spool_directory / "archiver", self._stall_s)
+        self._archive = ArchiveSupervisor(context, self._queue, self._leadership, self._checks, settings)
+        self._standby = StandbySupervisor(context, self._queue, config.cluster)
+        self._fencing = Fencing(context)
+        send_heartbeat = heartbeats.report_standby if config.standby_heartbeat else None
+        self._reporter = StandbyReporter(context, self._queue, send_heartbeat)
+        self._watcher = StandbyWatcher(context)
+
+    def _add_services(self, context: UpkeepContext) -> None:
+        config, server, admission, jobs = self._config, self._server.grpc, self._server.admission, self._jobs
+        policies = PoliciesService(context, self._queue, self._scheduler, self._archive.admit_policy)
+        self._snapshots = SnapshotsService(context, self._queue, self._pruner, self._checks, self._stall_s)
+        records = SnapshotRecordsService(context.repositories, self._client.admin.members, self._statements, admission)
+        spool = Spool(
+            config.spool_directory,
+            admission,
+            "import_export",
+            max_bytes=config.spool_limit,
+            max_directories=config.max_imports_exports,
+        )
+        self._orientdb_files = OrientDbFilesService(
+            spool=spool, cluster=config.cluster, stall_s=self._stall_s, idle_s=IMPORT_EXPORT_IDLE_S
+        )
+        job_pb2_grpc.add_JobsServicer_to_server(JobsService(jobs), server)
+        job_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs, self._backups), server)
+        job_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
+        job_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
+        policy_pb2_grpc.add_PoliciesServicer_to_server(policies, server)
+        retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=self._pruner), server)
+        snapshot_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
+        snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(records, server)
+        standby = StandbyService(
+            context, self._queue, self._standby, self._fencing, self._copier, jobs.check_no_other_leader
+        )
+        standby_pb2_grpc.add_StandbyServicer_to_server(standby, server)
+        health_pb2_grpc.add_ConditionsServicer_to_server(self._monitor, server)
+        orientdb_pb2_grpc.add_OrientDbFilesServicer_to_server(self._orientdb_files, server)
+
+    def _handle_ended_job(self, job: Job) -> None:
+        if job.kind == JOB_KIND_BACKUP:
+            self._queue.request(WorkKind.CHECK)
+        elif job.kind == JOB_KIND_RECOVERY and self._server.authorizer is not None:
+            self._server.authorizer.audit.add(build_audit_entry(job))
+
+    async def run(self, stop: asyncio.Event, webhook: Webhook | None) -> None:
+        """Serve until `stop` is set, or until a descendant of the cluster has taken its addresses."""
+        config, server, leadership = self._config, self._server, self._leadership
+        for name, is_serving in self._compute_service_health().items():
+            await server.set_serving(name, is_serving)
+        port = await server.start([*SERVICES, *LEADERLESS_SERVICES])
+        log.info("listening", address=config.listen, port=port, cluster=", ".join(config.cluster))
+        endpoint = serve_metrics(
+            config.metrics, self._collect_metrics, self._jobs.ready.is_set, lambda: server.admission
+        )
+        leader_loops = [
+            self._jobs.run_as_leader,
+            self._recoveries.sweep_hidden_databases,
+            self._scheduler.run,
+            self._run_upkeep,
+        ]
+        loops = [leadership.run(), run_while_leading(leadership, leader_loops), self._report_service_health()]
+        tasks = [asyncio.create_task(loop) for loop in (*loops, remove_drill_leftovers(self._drill_scratch))]
+        members_task = asyncio.create_task(
+            watch_cluster_members(self._client, config.cluster, lambda: self._snapshots.running_restores > 0)
+        )
+        monitor_task = asyncio.create_task(self._monitor_and_report(webhook))
+        audit_task = asyncio.create_task(self._write_audit_log())
+        is_replaced = False
+        try:
+            with endpoint, report_ready_to_systemd():
+                await _wait_for_shutdown(stop, members_task, monitor_task, *tasks)
+            is_replaced = not stop.is_set()
+        finally:
+            log.info("stopping")
+            if not is_replaced:
+                notify_systemd("STOPPING=1")
+            monitor_task.cancel()
+            await asyncio.gather(
+                self._hand_over_work(), asyncio.wait([monitor_task]), self._monitor.registry.report_stop()
+            )
+            for task in (members_task, *tasks):
+                task.cancel()
+            await server.stop(STOP_CALLS_S)
+            await self._forwarder.close()
+            await self._orientdb_files.stop(STOP_IMPORTS_S)
+            audit_task.cancel()
+            await asyncio.wait([audit_task])
+            if not is_replaced or stop.is_set():
+                schedule_forced_exit()
+
+    async def _run_upkeep(self) -> None:
+        # No retention or copy runs before this coordinator knows which repositories to expect.
+        await self._jobs.ready.wait()
+        parts = (
+            self._archive,
+            self._copier,
+            self._pruner,
+            self._checks,
+            self._standby,
+            self._fencing,
+            self._reporter,
+            self._watcher,
+        )
+        await self._queue.run([part.plan for part in parts])
+
+    async def _write_audit_log(self) -> None:
+        if self._server.authorizer is not None:
+            await self._server.authorizer.audit.run(self._client.admin.append_audit_entries)
+
+    async def _hand_over_work(self) -> None:
+        """Leave the jobs to the next coordinator, and release the leadership."""
+        deadline_s = time.monotonic() + HAND_OVER_S
+        await self._jobs.stop(STOP_JOBS_S)
+        await self._leadership.release(max(deadline_s - time.monotonic(), _MIN_RELEASE_S))
+
+    async def _monitor_and_report(self, webhook: Webhook | None) -> None:
+        """Keep the conditions up to date, and send them to the webhook, whether or not this coordinator leads."""
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self._monitor.run())
+            if webhook is not None:
+                tasks.create_task(webhook.run(self._monitor, self._client, lambda: self._leadership.is_leader))
+
+    async def _collect_metrics(self) -> list[Metric]:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FIRST_REFRESH_WAIT_S):
+                await self._monitor.refreshed.wait()
+        metrics = build_metrics(
+            self._monitor.state, self._monitor.conditions, clock_ms(), leads=self._jobs.ready.is_set()
+        )
+        return [*metrics, *build_request_metrics(self._server.requests)]
+
+    def _compute_service_health(self) -> dict[str, bool]:
+        """Return for each name of gRPC's health service whether it is serving."""
+        can_forward = self._leadership.is_follower and self._leadership.error is None
+        health = dict.fromkeys(("", *LEADERLESS_SERVICES), True)
+        health |= dict.fromkeys(SERVICES, self._jobs.ready.is_set() or can_forward)
+        if self._monitor.refreshed.is_set():
+            health[VERIFICATION_SERVICE] = not self._monitor.state.diverged_nodes
+        return health
+
+    async def _report_service_health(self) -> None:
+        reported: dict[str, bool] = {}
+        while True:
+            for name, is_serving in self._compute_service_health().items() - reported.items():
+                await self._server.set_serving(name, is_serving)
+                reported[name] = is_serving
+            await asyncio.sleep(READY_POLL_S)
+
+
+async def _wait_for_shutdown(stop: asyncio.Event, members_task: asyncio.Task[None], *tasks: asyncio.Task[None]) -> None:
+    """Wait for `stop`, or for the end of `members_task`.
+
+    If a task fails, raise its error: the daemon must end instead of running without that task.
+    """
+    stopping = asyncio.create_task(stop.wait())
+    pending = {stopping, members_task, *tasks}
+    try:
+        while not (stopping.done() or members_task.done()):
+            done, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
+            for task in done:
+                task.result()
+    finally:
+        stopping.cancel()

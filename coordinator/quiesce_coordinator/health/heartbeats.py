@@ -1,0 +1,65 @@
+"""Calls the heartbeat URL of a policy after each of its snapshots, and the URL of a standby while it follows.
+
+The receiver, such as Healthchecks or Uptime Kuma, raises an alarm if the calls stop. So that alarm also comes if all
+daemons are dead.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+
+import structlog
+
+from quiesce_coordinator.health.receiver import AlarmReceiver
+
+log = structlog.get_logger("heartbeat")
+
+# The pause before each attempt. There are few, because a late call would make the snapshot look newer than it is.
+_ATTEMPT_PAUSES_S = (0.0, 1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0)
+
+
+class Heartbeats:
+    """Sends the heartbeats. `urls` has the addresses by the name of the policy. All URLs may contain secrets."""
+
+    def __init__(self, urls: Mapping[str, str], standby_url: str = "") -> None:
+        self._urls = urls
+        self._standby_url = standby_url
+        self._is_standby_due = asyncio.Event()
+        self._last_snapshot_ids: dict[str, str] = {}
+        self._due_events = {policy_name: asyncio.Event() for policy_name in urls}
+
+    def report_snapshot(self, policy_name: str, snapshot_id: str) -> None:
+        """Start the heartbeat for a published snapshot, if its policy has a URL. This does not wait."""
+        # A cluster that accepts no writes makes the scheduler find the same snapshot again and again.
+        if policy_name in self._urls and self._last_snapshot_ids.get(policy_name) != snapshot_id:
+            self._last_snapshot_ids[policy_name] = snapshot_id
+            self._due_events[policy_name].set()
+
+    def report_standby(self) -> None:
+        """Start the heartbeat of a healthy standby. This does not wait."""
+        self._is_standby_due.set()
+
+    async def run(self) -> None:
+        """Send heartbeats until cancelled. A receiver that hangs delays only its own heartbeat."""
+        senders = [_send_when_due(url, self._due_events[name], policy=name) for name, url in self._urls.items()]
+        if self._standby_url:
+            senders.append(_send_when_due(self._standby_url, self._is_standby_due, role="standby"))
+        await asyncio.gather(*senders)
+
+
+async def _send_when_due(url: str, is_due: asyncio.Event, **log_fields: str) -> None:
+    receiver = AlarmReceiver(url)
+    receiver_log = log.bind(host=receiver.host, **log_fields)
+    while True:
+        await is_due.wait()
+        for pause_s in _ATTEMPT_PAUSES_S:
+            await asyncio.sleep(pause_s)
+            is_due.clear()
+            try:
+                await receiver.send()
+            except OSError as error:
+                receiver_log.warning("heartbeat failed", error=str(error))
+            else:
+                receiver_log.info("heartbeat sent")
+                break

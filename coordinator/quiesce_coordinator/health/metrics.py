@@ -1,0 +1,172 @@
+"""The metrics of a coordinator. Pure: they follow from the same state as its conditions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from prometheus_client import Metric
+
+from quiesce import __version__
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ClusterRole
+from quiesce.v1.health_pb2 import ArchiveStatus
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
+from quiesce_coordinator.health.conditions import Condition, Severity
+from quiesce_coordinator.health.state import HealthState, build_archive_status, build_standby_statuses
+from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
+from quiesce_coordinator.upkeep.results import WorkKind
+from quiesce_core.daemon.metrics import build_gauge
+
+# The help texts by the name of the gauge, grouped by the names of their labels.
+_GAUGES: Mapping[tuple[str, ...], Mapping[str, str]] = {
+    (): {
+        "coordinator_leads": "1 if this coordinator runs the jobs.",
+        "cluster_reachable": "1 if the cluster answers.",
+        "standby_lag_seconds": "Age of the state of a standby. 0 for other clusters.",
+        "standbys_expected": "Number of standbys that must report to this primary.",
+        "standbys_reporting": "Number of standbys that have reported in the last minute.",
+    },
+    ("standby", "repository", "role"): {
+        "standby_reported_lag_seconds": "On a primary: time since the standby was last known to have all writes.",
+        "standby_report_age_seconds": "On a primary: time since the last report of the standby.",
+    },
+    ("role",): {"cluster_role": "1 for the role of the cluster: primary, standby or demoted."},
+    ("version",): {"build_info": "Always 1. The label is the version."},
+    ("kind", "subject", "severity"): {"condition": "1 for each condition of `quiesce status`."},
+    ("severity",): {"conditions": "Number of conditions by severity."},
+    ("state",): {"jobs": "Stored backup jobs by state."},
+    ("work",): {"upkeep_failures": "Failures in a row of each kind of upkeep, in the repository where it fails most."},
+    ("node",): {"node_diverged": "1 if the node had other records than the majority in the last verification."},
+    ("policy",): {
+        "policy_success_age_seconds": "Time since the last successful run, or since the policy was created.",
+        "policy_overdue_seconds": "Time since a run was due. 0 if a run has succeeded since.",
+        "policy_verified_age_seconds": "Time since a drill last verified a snapshot, or since drills were scheduled.",
+        "policy_drill_overdue_seconds": "Time since a drill was due. 0 if a drill has succeeded since.",
+        "policy_drill_failures": "Drills that failed since the last successful one.",
+        "policy_failures": "Runs that failed since the last successful one.",
+        "policy_alarm": "1 if all attempts of a run, a drill or a copy have failed.",
+        "policy_running": "1 if a run has started, or waits to start.",
+        "policy_paused": "1 if the policy is paused.",
+        "backup_duration_seconds": "Duration of the last successful backup.",
+        "backup_data_bytes": "Size of the databases in the last successful backup.",
+        "backup_uploaded_bytes": "Bytes that the last successful backup added to its repository.",
+    },
+    ("policy", "call", "when"): {
+        "backup_client_p99_seconds": "p99 latency of client calls, before the last successful backup and during it.",
+    },
+    ("policy", "repository"): {
+        "policy_copy_behind": "1 if the newest snapshot is not copied to the repository yet.",
+        "policy_copy_failures": "Copies that failed since the last successful one.",
+        "archive_lag_seconds": "Time since the archive last had all changes: the current RPO.",
+        "archive_gaps": "Number of gaps in the recovery window.",
+        "recovery_window_start_timestamp_seconds": "The start of the newest unbroken part of the recovery window.",
+        "recovery_window_end_timestamp_seconds": "The latest time that can be restored.",
+    },
+    ("repository",): {
+        "repository_free_bytes": "Free space on the file system of the repository. Missing for a bucket.",
+        "repository_size_bytes": "Size of the file system of the repository. Missing for a bucket.",
+        "snapshots_missing": "Snapshots that have disappeared from the repository without being deleted.",
+    },
+}
+# The name of a gauge, the values of its labels, and its value.
+Samples = Iterator[tuple[str, Sequence[str], float]]
+
+
+def build_metrics(state: HealthState, conditions: Sequence[Condition], now_ms: int, *, leads: bool) -> list[Metric]:
+    """Return all metrics. If the cluster does not answer, `state` has its last answers, and ages continue to grow."""
+    gauges = {
+        name: build_gauge(name, text, (), labels) for labels, group in _GAUGES.items() for name, text in group.items()
+    }
+    gauges["coordinator_leads"].add_metric((), leads)
+    for name, label_values, value in (*_sample_state(state, now_ms), *_sample_conditions(conditions)):
+        gauges[name].add_metric(label_values, value)
+    return list(gauges.values())
+
+
+def _sample_conditions(conditions: Sequence[Condition]) -> Samples:
+    for condition in conditions:
+        yield "condition", [condition.kind, condition.subject, condition.severity], 1
+    for severity in (Severity.ERROR, Severity.WARNING):
+        yield "conditions", [severity], sum(condition.severity is severity for condition in conditions)
+
+
+def _sample_standbys(state: HealthState) -> Samples:
+    standbys = build_standby_statuses(state)
+    yield "standbys_expected", [], state.expected_standbys
+    yield "standbys_reporting", [], sum(not standby.silent for standby in standbys)
+    for standby in standbys:
+        role = "primary" if standby.role == CLUSTER_ROLE_PRIMARY else "standby"
+        labels = [standby.cluster_id, standby.repository, role]
+        yield "standby_reported_lag_seconds", labels, standby.lag_ms / 1000
+        yield "standby_report_age_seconds", labels, standby.age_ms / 1000
+
+
+def _sample_state(state: HealthState, now_ms: int) -> Samples:
+    yield "build_info", [__version__], 1
+    yield "cluster_reachable", [], state.policies is not None and state.read_error is None
+    yield "standby_lag_seconds", [], state.standby_lag_ms / 1000
+    yield from _sample_standbys(state)
+    for name in ("primary", "standby", "demoted"):
+        yield "cluster_role", [name], state.replication.role == ClusterRole.Value(f"CLUSTER_ROLE_{name.upper()}")
+    for name in ("running", "succeeded", "failed", "cancelled"):
+        yield "jobs", [name], [job.state for job in state.backups].count(JobState.Value(f"JOB_STATE_{name.upper()}"))
+    for node in {node for job in state.backups for node in (*job.backup.diverged_nodes, *job.backup.confirmed_nodes)}:
+        yield "node_diverged", [str(node)], node in state.diverged_nodes
+    for kind in WorkKind:
+        failures = (result.failures for key, result in state.upkeep.failed if key.kind is kind)
+        yield "upkeep_failures", [kind.label], max(failures, default=0)
+    last_backups = {job.policy: job for job in reversed(state.backups) if job.state == JOB_STATE_SUCCEEDED}
+    for policy in state.policies or ():
+        yield from _sample_policy(policy, state, now_ms)
+        if job := last_backups.get(policy.spec.name):
+            yield from _sample_backup(job)
+    if archive := build_archive_status(state):
+        for copy in (archive, *archive.copies):
+            yield from _sample_archive(copy)
+    # Buckets do not report their free space.
+    for name, space in state.spaces.items():
+        yield "repository_free_bytes", [name], space.free
+        yield "repository_size_bytes", [name], space.total
+    for name, inventory in state.inventories.items():
+        yield "snapshots_missing", [name], len(inventory.missing)
+
+
+def _sample_policy(policy: BackupPolicy, state: HealthState, now_ms: int) -> Samples:
+    def compute_success_age_s(runs: PolicyRuns) -> float:
+        # The policies of a restored cluster have no times until they are resumed.
+        return max(0, now_ms - (runs.last_success_ms or runs.since_ms or now_ms)) / 1000
+
+    name = policy.spec.name
+    yield "policy_success_age_seconds", [name], compute_success_age_s(policy.backups)
+    yield "policy_overdue_seconds", [name], policy.compute_overdue_ms(RunKind.BACKUP, now_ms) / 1000
+    yield "policy_failures", [name], policy.backups.table.failures
+    yield "policy_alarm", [name], state.upkeep.has_alarm(policy)
+    yield "policy_running", [name], policy.backups.table.running
+    yield "policy_paused", [name], policy.paused
+    # A policy without drills must not raise an alert.
+    if policy.drills is not None:
+        yield "policy_verified_age_seconds", [name], compute_success_age_s(policy.drills)
+        yield "policy_drill_overdue_seconds", [name], policy.compute_overdue_ms(RunKind.DRILL, now_ms) / 1000
+        yield "policy_drill_failures", [name], policy.drills.table.failures
+    for target in policy.spec.copy_to:
+        yield "policy_copy_behind", [name, target], policy.is_copy_behind(target)
+        yield "policy_copy_failures", [name, target], state.upkeep.get_copy_result(policy, target).failures
+
+
+def _sample_backup(job: Job) -> Samples:
+    yield "backup_duration_seconds", [job.policy], (job.ended_ms - job.started_ms) / 1000
+    yield "backup_data_bytes", [job.policy], job.backup.data_bytes
+    yield "backup_uploaded_bytes", [job.policy], job.backup.uploaded_bytes
+    for phase, latencies in (("before", job.backup.clients.before), ("during", job.backup.clients.during)):
+        if latencies.reads:
+            yield "backup_client_p99_seconds", [job.policy, "read", phase], latencies.reads_p99_us / 1e6
+        if latencies.writes:
+            yield "backup_client_p99_seconds", [job.policy, "write", phase], latencies.writes_p99_us / 1e6
+
+
+def _sample_archive(status: ArchiveStatus) -> Samples:
+    labels, ranges = [status.policy, status.repository], [period for period in status.periods if not period.gap]
+    yield "archive_lag_seconds", labels, status.lag_ms / 1000
+    yield "archive_gaps", labels, len(status.periods) - len(ranges)
+    if ranges:
+        yield "recovery_window_start_timestamp_seconds", labels, ranges[-1].start_ms / 1000
+        yield "recovery_window_end_timestamp_seconds", labels, ranges[-1].end_ms / 1000

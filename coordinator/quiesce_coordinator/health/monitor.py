@@ -1,0 +1,317 @@
+"""Keeps the one view of the cluster up to date, with its conditions. It runs whether or not the coordinator leads."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+import os
+import time
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import structlog
+
+from quiesce.errors import ClusterReplaced, QuiesceError, RepositoryBusy, UnknownDatabase
+from quiesce.text import clock_ms
+from quiesce.v1 import health_pb2
+from quiesce.v1.database_pb2 import Database
+from quiesce.v1.health_pb2_grpc import ConditionsServicer
+from quiesce.v1.job_pb2 import Job
+from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_coordinator.config import CoordinatorConfig
+from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
+from quiesce_coordinator.health.coordinators import CoordinatorRegistry
+from quiesce_coordinator.health.report import build_report
+from quiesce_coordinator.health.rules import find_conditions
+from quiesce_coordinator.health.state import (
+    OBSERVER,
+    HealthState,
+    RepositorySpace,
+    await_result_or_error,
+    build_archive_status,
+    compute_clock_skews,
+    fetch_node_state,
+)
+from quiesce_coordinator.jobs.backup.history import find_diverged_nodes
+from quiesce_coordinator.policies.policies import find_continuous_policy, list_copy_routes
+from quiesce_coordinator.repositories.threads import BackgroundThreads
+from quiesce_coordinator.state.leadership import Leadership
+from quiesce_coordinator.state.standbys import StandbyRosterStore
+from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
+from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
+from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
+from quiesce_core.base.paths import is_bucket_address, parse_repository_address
+from quiesce_core.schema.system import STAGING, SYSTEM
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context
+
+log = structlog.get_logger("health")
+
+CONDITIONS_SERVICE = health_pb2.DESCRIPTOR.services_by_name["Conditions"].full_name
+REFRESH_INTERVAL_S = 5.0
+# Requests to a bucket cost money, and the schemas of all databases may be large.
+FULL_REFRESH_INTERVAL_S = 30.0
+# The change files of continuous backup show that their buckets work. So these buckets are opened less often.
+ARCHIVE_PROBE_INTERVAL_S = 1_800.0
+_READ_TIMEOUT_S = 6.0
+_STATVFS_TIMEOUT_S = 1.0
+# The result of a slower check of a repository is in a later answer.
+_CHECK_WAIT_S = 0.8
+# After this time, a client gets the previous conditions.
+_ANSWER_TIMEOUT_S = 7.0
+# However many clients ask, the cluster is not read more often.
+_MIN_PAUSE_S = 0.2
+_DOUBTING_KINDS = frozenset(
+    (
+        ConditionKind.ARCHIVE_BEHIND,
+        ConditionKind.COPY_BEHIND,
+        ConditionKind.POLICY_PAUSED,
+        ConditionKind.REPOSITORY_UNUSABLE,
+    )
+)
+_NOT_READ_YET = Condition(
+    ConditionKind.STATE_UNKNOWN, "", Severity.ERROR, "The coordinator has just started.", "Try again."
+)
+
+
+class HealthMonitor(ConditionsServicer):
+    """Collects the state regularly, and implements `Conditions` of health.proto.
+
+    Args:
+        config: the settings of this coordinator.
+        context: the cluster and its repositories.
+        leadership: says whether a coordinator leads.
+        queue: has the results of the upkeep.
+        checks: has the results of the checks of repositories.
+        list_backups: returns the backup jobs, newest first.
+
+    Attributes:
+        state: the last facts.
+        conditions: what follows from them.
+        refreshed: set after the first refresh.
+    """
+
+    def __init__(
+        self,
+        config: CoordinatorConfig,
+        context: UpkeepContext,
+        leadership: Leadership,
+        queue: WorkQueue,
+        checks: RepositoryMonitor,
+        list_backups: Callable[[], Awaitable[Sequence[Job]]],
+    ) -> None:
+        client = self._client = context.client
+        self._addresses = config.cluster
+        self._policies = context.policies
+        self._repositories = context.repositories
+        self._leadership = leadership
+        self._checks = checks
+        self.registry = CoordinatorRegistry(
+            client,
+            holder=config.own_name,
+            address=config.own_address,
+            is_leader=lambda: leadership.is_leader,
+            lacks_alarm=not (config.webhook or config.heartbeats or config.external_alarms),
+        )
+        # By the field of HealthState that they fill.
+        self._readers: dict[str, Callable[[], Awaitable[Any]]] = {
+            "policies": context.policies.load_policies,
+            "backups": list_backups,
+            "upkeep": queue.load_results,
+            "archive": ArchiveStateStore(client).load_state,
+            "standbys": StandbyRosterStore(client).load_roster,
+            "inventories": checks.load_inventories,
+            "windows": checks.load_windows,
+            "diverged_archive": context.lineage_checker.load_diverged_location,
+            "spaces": FreeSpaceReader(config.repositories).read_free_space,
+        }
+        self._costly_readers: dict[str, Callable[[], Awaitable[Any]]] = {
+            "repositories": self._read_repositories,
+            "databases": self._read_databases,
+            "staging": self._read_is_staging,
+        }
+        # On the monotonic clock.
+        self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
+        self._wake_event = asyncio.Event()
+        # Set at the end of the next refresh that begins.
+        self._next_refresh_ended = asyncio.Event()
+        self.state = HealthState(
+            now_ms=clock_ms(),
+            observer=config.own_address,
+            expected_policies=list(config.heartbeats),
+            databases_without_backup=config.databases_without_backup,
+        )
+        self.conditions: Sequence[Condition] = (_NOT_READ_YET,)
+        self.refreshed = asyncio.Event()
+
+    async def run(self) -> None:
+        """Refresh the conditions, and renew the document of this coordinator, until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self.registry.run())
+            group.create_task(self._refresh_regularly())
+
+    async def _refresh_regularly(self) -> None:
+        while True:
+            self._wake_event.clear()
+            refresh_ended, self._next_refresh_ended = self._next_refresh_ended, asyncio.Event()
+            self._set_state(await self._read_state())
+            refresh_ended.set()
+            await asyncio.sleep(_MIN_PAUSE_S)
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(REFRESH_INTERVAL_S - _MIN_PAUSE_S):
+                    await self._wake_event.wait()
+
+    async def refresh(self) -> None:
+        """Read the whole state now, and wait for the result. Callers share a refresh."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CHECK_WAIT_S):
+                await self._checks.refresh()
+        self._next_full_refresh_s = self._next_bucket_probe_s = -math.inf
+        self._wake_event.set()
+        await self._next_refresh_ended.wait()
+
+    async def GetHealth(self, request: health_pb2.GetHealthRequest, context: Context) -> health_pb2.HealthReport:  # noqa: ARG002, N802
+        """Return the conditions."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_ANSWER_TIMEOUT_S):
+                await (self.refresh() if request.refresh else self.refreshed.wait())
+        report = build_report(self.state, self.conditions, leads=self._leadership.is_leader)
+        # Without its last condition, the cluster would look healthy.
+        while len(report.conditions) > 1 and report.ByteSize() > get_max_response_bytes(request):
+            del report.conditions[len(report.conditions) // 2 :]
+        return report
+
+    async def _read_databases(self) -> Sequence[Database]:
+        try:
+            return await self._client.raw.list_databases()
+        except ClusterReplaced:
+            # Its databases need no more backups, and the condition `cluster-demoted` says why.
+            return ()
+
+    async def _read_state(self) -> HealthState:
+        """Return the new state. A fact that cannot be read keeps its last value."""
+        began_ms, readers = clock_ms(), self._readers
+        if time.monotonic() >= self._next_full_refresh_s:
+            self._next_full_refresh_s = time.monotonic() + FULL_REFRESH_INTERVAL_S
+            readers = readers | self._costly_readers
+        # All configured nodes may have been replaced since the start.
+        addresses = [*self._addresses, *(member.address for member, _ in self.state.nodes)]
+        node_state, results = await asyncio.gather(
+            fetch_node_state(self._client.admin, addresses, self._client.cluster_id),
+            asyncio.gather(
+                *(
+                    await_result_or_error(read(), ", ".join(self._addresses), _READ_TIMEOUT_S)
+                    for read in readers.values()
+                )
+            ),
+        )
+        facts = {name: fact for name, fact in zip(readers, results, strict=True) if not isinstance(fact, QuiesceError)}
+        read_error = next((error for error in results if isinstance(error, QuiesceError)), None)
+        if read_error is not None:
+            self._next_full_refresh_s = -math.inf
+        if "repositories" in facts:
+            _keep_unread_kits(facts["repositories"], self.state.repositories)
+        self.registry.clock_skew = compute_clock_skews(node_state.clocks)[OBSERVER]
+        error = node_state.cluster_error
+        return replace(
+            self.state,
+            # The time before the reads: a backup that succeeds during a slow read must not look late.
+            now_ms=began_ms,
+            nodes=node_state.nodes if error is None else [(member, error) for member, _ in self.state.nodes],
+            cluster_error=error,
+            awaits_restore=node_state.awaits_restore,
+            clocks=node_state.clocks,
+            replication=node_state.replication if error is None else self.state.replication,
+            diverged_nodes=find_diverged_nodes(facts.get("backups", self.state.backups), node_state.statuses.values()),
+            coordinators=self.registry.list_coordinators(),
+            leadership_error=self._find_leadership_error(),
+            read_error=read_error,
+            unreadable_policies=self._policies.unreadable,
+            **facts,
+        )
+
+    async def _read_repositories(self) -> list[RepositoryStatus]:
+        """Return the states of the repositories. A bucket that gets change files without a fault keeps its last one."""
+        skipped: Collection[str] = ()
+        if time.monotonic() >= self._next_bucket_probe_s:
+            self._next_bucket_probe_s = time.monotonic() + ARCHIVE_PROBE_INTERVAL_S
+        else:
+            skipped = find_working_buckets(self.state, self.conditions)
+        routes = list_copy_routes(await self._policies.load_policies(), self._repositories.find_location)
+        statuses = await self._repositories.list_statuses(self._repositories.configured.keys() - skipped, routes)
+        statuses += (status for status in self.state.repositories if status.name in skipped)
+        return sorted(statuses, key=lambda status: status.name)
+
+    async def _read_is_staging(self) -> bool:
+        try:
+            system = await self._client.raw.get_definition(SYSTEM)
+        except UnknownDatabase:
+            return False
+        return any(definition.name == STAGING for definition in system.classes)
+
+    def _find_leadership_error(self) -> QuiesceError | None:
+        leadership = self._leadership
+        if leadership.is_leader or (leadership.is_follower and leadership.error is None):
+            return None
+        return leadership.error or leadership.build_not_leading_error()
+
+    def _set_state(self, state: HealthState) -> None:
+        copies = archive.copies if (archive := build_archive_status(state)) else ()
+        complete_ms = {copy.repository: state.now_ms for copy in copies if not copy.lag_ms}
+        state = replace(state, copies_complete_ms={**state.copies_complete_ms, **complete_ms})
+        previous = {condition.key: condition for condition in self.conditions if condition is not _NOT_READ_YET}
+        conditions = []
+        for condition in find_conditions(state):
+            earlier = previous.pop(condition.key, None)
+            if earlier is None:
+                log.info("condition begins", kind=condition.kind, subject=condition.subject, summary=condition.summary)
+            conditions.append(replace(condition, since_ms=earlier.since_ms if earlier else state.now_ms))
+        for kind, subject in previous:
+            log.info("condition ends", kind=kind, subject=subject)
+        self.state, self.conditions = state, conditions
+        self.refreshed.set()
+
+
+def find_working_buckets(state: HealthState, conditions: Sequence[Condition]) -> set[str]:
+    """Return the names of the buckets that get change files, unless a condition casts doubt on a repository."""
+    policy = find_continuous_policy(state.policies or ())
+    if policy is None or state.archive is None or any(condition.kind in _DOUBTING_KINDS for condition in conditions):
+        return set()
+    names = policy.repositories
+    return {status.name for status in state.repositories if status.name in names and is_bucket_address(status.address)}
+
+
+def _keep_unread_kits(statuses: Sequence[RepositoryStatus], previous_statuses: Sequence[RepositoryStatus]) -> None:
+    """Give each repository that cannot be read its previous receipts. Otherwise an outdated kit would look current."""
+    readable_statuses = {status.name: status for status in previous_statuses if status.HasField("kits")}
+    for status in statuses:
+        if not status.HasField("kits") and (previous := readable_statuses.get(status.name)) is not None:
+            status.kits.CopyFrom(previous.kits)
+            status.actual.CopyFrom(previous.actual)
+
+
+class FreeSpaceReader:
+    """Reads the free space of the repositories in directories. `repositories` has their addresses by name."""
+
+    def __init__(self, repositories: Mapping[str, str]) -> None:
+        locations = {name: parse_repository_address(address) for name, address in repositories.items()}
+        # One thread for each: a file system that hangs must not hide the others, and gets no second thread.
+        self._directories = {
+            name: (location, BackgroundThreads(1)) for name, location in locations.items() if isinstance(location, Path)
+        }
+
+    async def read_free_space(self) -> dict[str, RepositorySpace]:
+        """Return the free space by the name of the repository, without those that do not answer within a second."""
+        spaces = await asyncio.gather(*(self._stat_file_system(*directory) for directory in self._directories.values()))
+        return {name: space for name, space in zip(self._directories, spaces, strict=True) if space is not None}
+
+    async def _stat_file_system(self, path: Path, threads: BackgroundThreads) -> RepositorySpace | None:
+        try:
+            async with asyncio.timeout(_STATVFS_TIMEOUT_S):
+                disk = await threads.run(str(path), lambda: os.statvfs(path))
+        except (OSError, RepositoryBusy):
+            return None
+        return RepositorySpace(disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize)

@@ -1,0 +1,107 @@
+"""The rules for the stores of the nodes: damage, divergence, repairs and the scrub. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
+from quiesce.text import format_duration, format_time
+from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_coordinator.health.conditions import Condition, Severity
+from quiesce_coordinator.health.conditions import ConditionKind as Kind
+from quiesce_coordinator.health.state import HealthState
+
+_RUNBOOK = "docs/runbooks/node-damaged.md"
+_REPAIR_REMEDY = f"Check its disk. If its repair does not proceed, remove the obstacle or replace the node: {_RUNBOOK}"
+
+
+def list_diverged_nodes(state: HealthState) -> set[int]:
+    """Return the nodes that a backup or the log names as diverged."""
+    return {*state.diverged_nodes, *(node for status in state.statuses.values() for node in status.diverged_nodes)}
+
+
+def check_stores(state: HealthState) -> Iterator[Condition]:
+    """Yield the conditions of each node's store."""
+    if state.cluster_error is not None:
+        if is_error(state.cluster_error, reasons.node_repairing):
+            yield _build_repairing_condition(state.cluster_error)
+        return
+    diverged_nodes = list_diverged_nodes(state)
+    for member, answer in state.nodes:
+        if isinstance(answer, NodeStatus):
+            yield from _check_faults(answer, has_diverged=member.node_id in diverged_nodes)
+            yield from _check_repairs(answer)
+            yield from _check_scrub(answer)
+        elif is_error(answer, reasons.node_repairing):
+            yield _build_repairing_condition(answer)
+        elif member.node_id in diverged_nodes:
+            yield _build_diverged_condition(member.node_id, "")
+
+
+def _build_repairing_condition(refusal: QuiesceError) -> Condition:
+    node = refusal.fields["node_id"]
+    return Condition(
+        Kind.NODE_DAMAGED,
+        node,
+        Severity.ERROR,
+        f"Node {node} is repairing its store, and serves no clients.",
+        _REPAIR_REMEDY,
+        detail=f"Cause: {refusal.fields['cause']}. At the moment, {refusal.fields['step']}",
+    )
+
+
+def _build_diverged_condition(node: int, detail: str) -> Condition:
+    summary = f"Node {node} has other records than the majority."
+    return Condition(Kind.NODE_DIVERGED, str(node), Severity.ERROR, summary, _REPAIR_REMEDY, detail=detail)
+
+
+def _check_faults(status: NodeStatus, *, has_diverged: bool) -> Iterator[Condition]:
+    node = status.node_id
+    obstacle = status.repair.obstacle and f"Its repair has not begun, because {status.repair.obstacle}"
+    if status.scrub.damage:
+        service = "It serves no reads" if node in status.diverged_nodes else "It still serves, and may answer wrongly"
+        yield Condition(
+            Kind.NODE_DAMAGED,
+            str(node),
+            Severity.ERROR,
+            f"The store of node {node} is damaged.",
+            _REPAIR_REMEDY,
+            detail=". ".join(filter(None, (f"The scrub has found that {status.scrub.damage}", service, obstacle))),
+        )
+    elif has_diverged or obstacle:
+        yield _build_diverged_condition(node, obstacle)
+    elif status.repair.tied_nodes:
+        others = " and ".join(f"node {other}" for other in status.repair.tied_nodes)
+        yield Condition(
+            Kind.NODE_DIVERGED,
+            str(node),
+            Severity.ERROR,
+            f"Node {node} has other records than {others}, and no majority decides which are correct.",
+            f"Start the voters that are down. Nothing is repaired without a majority: {_RUNBOOK}",
+        )
+
+
+def _check_repairs(status: NodeStatus) -> Iterator[Condition]:
+    if repairs := status.repair.repairs:
+        yield Condition(
+            Kind.NODE_REPAIRED,
+            str(status.node_id),
+            Severity.WARNING,
+            f"Node {status.node_id} has repaired itself.",
+            f"Check its disk, because damage often returns. This warning ends after 24 hours: {_RUNBOOK}",
+            detail="; ".join(f"{format_time(repair.finished_ms)}: {repair.cause}" for repair in repairs),
+        )
+
+
+def _check_scrub(status: NodeStatus) -> Iterator[Condition]:
+    scrub = status.scrub
+    if not scrub.damage and 0 < scrub.deadline_ms < status.clock_ms:
+        yield Condition(
+            Kind.SCRUB_OVERDUE,
+            str(status.node_id),
+            Severity.WARNING,
+            f"Node {status.node_id} has not checked its store within {format_duration(scrub.period_ms / 1000)}.",
+            "Remove the obstacle. Without one, wait, or raise `scrub_period`: docs/how-backups-work.md",
+            detail=scrub.obstacle and f"Obstacle: {scrub.obstacle}",
+        )

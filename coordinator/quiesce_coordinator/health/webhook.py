@@ -1,0 +1,218 @@
+"""Reports the conditions of the cluster to a webhook. See docs/decisions/0103.
+
+Every coordinator does this, from its own memory, whether or not it leads or reaches the cluster. The cluster only helps
+to avoid duplicates: each coordinator stores there what it has reported.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import msgspec
+import structlog
+
+from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError
+from quiesce.text import format_rfc3339
+from quiesce_coordinator.health.alerts import Alert, AlertTracker, ClockReading, ConditionKey
+from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition
+from quiesce_coordinator.health.monitor import HealthMonitor
+from quiesce_coordinator.health.receiver import AlarmReceiver
+from quiesce_coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
+
+log = structlog.get_logger("webhook")
+
+_CHECK_INTERVAL_S = 3.0
+# A cluster that does not answer delays a report by this time at most.
+SYNC_TIMEOUT_S = 3.0
+_STOP_TIMEOUT_S = 3.0
+# The leader gets this time to report a condition first.
+FOLLOWER_DELAY_MS = 15_000
+# If a log has not been written for this time, its coordinator has ended.
+ORPHANED_AFTER_MS = 30_000
+# The pause after a failed request. It doubles each time, up to the maximum.
+_PAUSE_MS, _MAX_PAUSE_MS = 5_000, 60_000
+# Alerts in one request. The others follow with the next check.
+_MAX_ALERTS = 50
+
+
+@dataclass(frozen=True, slots=True)
+class AlertLog:
+    """The firing alerts of one coordinator. While it has any, it writes this document at each check."""
+
+    coordinator: str
+    alerts: tuple[Alert, ...]
+
+
+ALERT_LOGS = define_json_class("AlertLog", AlertLog, get_key=lambda alert_log: alert_log.coordinator)
+
+
+class Webhook:
+    """Sends the reports of one coordinator. It outlives a cluster that is replaced, and reports the end of that outage.
+
+    Args:
+        url: the address, which may contain a secret.
+        coordinator: the unique name of this coordinator. It stays the same after a restart.
+        clock: returns the time.
+    """
+
+    def __init__(self, url: str, *, coordinator: str, clock: Callable[[], ClockReading]) -> None:
+        self._receiver = AlarmReceiver(url)
+        self._coordinator = coordinator
+        self._clock = clock
+        self._tracker = AlertTracker(coordinator)
+        self._has_loaded_own_log = False
+        self._peer_alerts: list[Alert] = []
+        # When each version of a peer's log was first seen, in monotonic milliseconds.
+        self._peer_writes_ms: dict[tuple[str, int], int] = {}
+        self._pause_ms = _PAUSE_MS
+        self._retry_at_ms = 0
+
+    async def run(self, monitor: HealthMonitor, client: AsyncClient, is_leader: Callable[[], bool]) -> None:
+        """Send reports until cancelled. A report that has begun then gets some seconds to finish."""
+        await monitor.refreshed.wait()
+        while True:
+            report = asyncio.create_task(self.report_conditions(monitor.conditions, client, is_leader=is_leader()))
+            try:
+                await asyncio.shield(report)
+            except asyncio.CancelledError:
+                # No coordinator would report the end of an alert that was sent, but not stored.
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(_STOP_TIMEOUT_S):
+                        await report
+                raise
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    async def report_conditions(self, conditions: Sequence[Condition], client: AsyncClient, *, is_leader: bool) -> None:
+        """Send what is new about the current conditions. No failure of the cluster or the receiver is raised."""
+        is_synced = await self._try_sync_logs(client)
+        now = self._clock()
+        alerts = self._tracker.find_due_alerts(
+            conditions,
+            now,
+            cluster_id=client.cluster_id or "",
+            peer_alerts=self._peer_alerts,
+            delay_ms=FOLLOWER_DELAY_MS if is_synced and not is_leader else 0,
+        )[:_MAX_ALERTS]
+        if now.mono_ms < self._retry_at_ms:
+            return
+        # First remove the ended alerts from the log. If this process died in between, its successor would believe that
+        # the receiver still has them, and would be silent when the condition returns.
+        ended_keys = {alert.condition.key for alert in alerts if alert.is_resolved}
+        if ended_keys and not await self._try_sync_logs(client, ended_keys):
+            alerts = [alert for alert in alerts if not alert.is_resolved]
+        if not alerts:
+            return
+        is_blind = any(condition.kind in BLINDING_KINDS for condition in conditions)
+        body = build_request_body(alerts, client.cluster_id or "", self._coordinator, is_blind=is_blind)
+        try:
+            await self._receiver.send(msgspec.json.encode(body))
+        except OSError as error:
+            log.warning("report to the webhook failed", host=self._receiver.host, alerts=len(alerts), error=str(error))
+            self._retry_at_ms = self._clock().mono_ms + self._pause_ms
+            self._pause_ms = min(2 * self._pause_ms, _MAX_PAUSE_MS)
+            return
+        log.info("reported to the webhook", host=self._receiver.host, text=body["text"])
+        self._pause_ms = _PAUSE_MS
+        self._tracker.mark_sent(alerts)
+        await self._try_sync_logs(client)
+
+    async def report_stop(self) -> None:
+        """Report the end of `wrong-cluster`. Its remedy is a restart, and no cluster has stored the alert."""
+        if alerts := self._tracker.find_alerts_ended_by_stop(self._clock().unix_ms):
+            body = build_request_body(alerts, alerts[0].labels["cluster"], self._coordinator, is_blind=False)
+            with contextlib.suppress(OSError):
+                async with asyncio.timeout(_STOP_TIMEOUT_S):
+                    await self._receiver.send(msgspec.json.encode(body))
+
+    async def _try_sync_logs(self, client: AsyncClient, ended_keys: Collection[ConditionKey] = ()) -> bool:
+        """Read the logs of the others, and write this one's without `ended_keys`. Return whether that succeeded."""
+        try:
+            async with asyncio.timeout(SYNC_TIMEOUT_S):
+                await self._sync_logs(DocumentStore(client, ALERT_LOGS), ended_keys)
+        except (QuiesceError, TimeoutError):
+            # The others cannot write either, so their silence means nothing.
+            self._peer_writes_ms.clear()
+            return False
+        return True
+
+    async def _sync_logs(self, store: DocumentStore[AlertLog], ended_keys: Collection[ConditionKey]) -> None:
+        entries = {entry.value.coordinator: entry for entry in await store.load_all()}
+        own_entry = entries.pop(self._coordinator, None)
+        if own_entry is not None and not self._has_loaded_own_log:
+            self._tracker.adopt_alerts(own_entry.value.alerts)
+        self._has_loaded_own_log = True
+        self._peer_alerts = [alert for entry in entries.values() for alert in entry.value.alerts]
+        for entry in self._find_orphaned_logs(list(entries.values())):
+            # Only one coordinator can remove it.
+            await store.remove(entry)
+            self._tracker.adopt_alerts(entry.value.alerts)
+        alerts = tuple(alert for alert in self._tracker.firing_alerts if alert.condition.key not in ended_keys)
+        own_log = AlertLog(self._coordinator, alerts)
+        if own_entry is not None:
+            await (store.compare_and_set(own_entry, own_log) if own_log.alerts else store.remove(own_entry))
+        elif own_log.alerts:
+            await store.ensure_class()
+            await store.create(own_log)
+
+    def _find_orphaned_logs(self, entries: Sequence[StoredDocument[AlertLog]]) -> list[StoredDocument[AlertLog]]:
+        now_ms = self._clock().mono_ms
+        versions = {(str(entry.rid), entry.version): entry for entry in entries}
+        self._peer_writes_ms = {version: self._peer_writes_ms.get(version, now_ms) for version in versions}
+        return [
+            entry for version, entry in versions.items() if now_ms - self._peer_writes_ms[version] >= ORPHANED_AFTER_MS
+        ]
+
+
+def build_request_body(alerts: Sequence[Alert], cluster_id: str, coordinator: str, *, is_blind: bool) -> dict[str, Any]:
+    """Return the body of a request: that of Prometheus' Alertmanager, and the field `text` for chat systems.
+
+    With `is_blind`, the text says that the coordinator does not know the current state.
+    """
+    heading = f"Quiesce coordinator {coordinator}" + (", from what it last saw:" if is_blind else ":")
+    return {
+        "version": "4",
+        "receiver": "quiesce",
+        "groupKey": cluster_id,
+        "status": "resolved" if all(alert.is_resolved for alert in alerts) else "firing",
+        "text": "\n".join([heading, *map(_format_alert, alerts)]),
+        "truncatedAlerts": 0,
+        "externalURL": "",
+        "groupLabels": {"cluster": cluster_id},
+        "commonLabels": {"cluster": cluster_id},
+        "commonAnnotations": {"coordinator": coordinator},
+        "alerts": [_build_alert_json(alert) for alert in alerts],
+    }
+
+
+def _format_alert(alert: Alert) -> str:
+    condition = alert.condition
+    if alert.is_resolved:
+        return f"Resolved: {condition.summary}"
+    detail = condition.detail and f"{condition.detail.rstrip('.')}."
+    sentences = (condition.summary, detail, condition.remedy, condition.command and f"`{condition.command}`")
+    return f"{condition.severity.capitalize()}: {' '.join(filter(None, sentences))}"
+
+
+def _build_alert_json(alert: Alert) -> dict[str, Any]:
+    condition = alert.condition
+    return {
+        "status": "resolved" if alert.is_resolved else "firing",
+        "labels": alert.labels | {"severity": condition.severity},
+        "annotations": {
+            "summary": condition.summary,
+            "detail": condition.detail,
+            "remedy": condition.remedy,
+            "command": condition.command,
+        },
+        "startsAt": format_rfc3339(alert.started_ms),
+        "endsAt": format_rfc3339(alert.sent_ms) if alert.is_resolved else "0001-01-01T00:00:00Z",
+        "generatorURL": "",
+        # Without the severity, which may change.
+        "fingerprint": hashlib.sha256(msgspec.json.encode(alert.labels, order="sorted")).hexdigest()[:16],
+    }

@@ -1,0 +1,52 @@
+"""What earlier backups show about the nodes. Pure. All lists of jobs are sorted newest first."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Collection, Sequence
+
+from quiesce.v1.backup_pb2 import CreateBackupRequest, PreviewBackupRequest
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_coordinator.jobs.backup.replicas import ReplicaCriteria
+
+FAILURE_PENALTY_MS = 24 * 3_600_000
+
+
+def build_criteria(
+    request: CreateBackupRequest | PreviewBackupRequest, jobs: Sequence[Job], now_ms: int
+) -> ReplicaCriteria:
+    """Return the criteria for the replica of a request."""
+    return ReplicaCriteria(
+        request.node_id,
+        last_used=next((job.backup.node_id for job in jobs if job.backup.node_id), 0),
+        failed=find_recently_failed_nodes(jobs, now_ms),
+        drain=request.drain,
+    )
+
+
+def find_recently_failed_nodes(jobs: Sequence[Job], now_ms: int) -> frozenset[int]:
+    """Return the nodes whose last backup failed.
+
+    Failures older than a day are ignored, because only another backup can show that the node works again. A node that
+    differed from the majority is included until a later verification finds it equal.
+    """
+    failed = set(find_diverged_nodes(jobs))
+    decided_nodes = set(failed)
+    for job in itertools.takewhile(lambda recent_job: recent_job.started_ms > now_ms - FAILURE_PENALTY_MS, jobs):
+        failed.update(set(job.backup.failed_nodes) - decided_nodes)
+        decided_nodes.update(job.backup.failed_nodes)
+        if job.state == JOB_STATE_SUCCEEDED:
+            decided_nodes.add(job.backup.node_id)
+    return frozenset(failed)
+
+
+def find_diverged_nodes(jobs: Sequence[Job], statuses: Collection[NodeStatus] = ()) -> frozenset[int]:
+    """Return the nodes that differed when a backup last compared them, unless their status shows a later repair."""
+    diverged: set[int] = set()
+    decided_nodes: set[int] = set()
+    for job in jobs:
+        decided_nodes.update(status.node_id for status in statuses if status.repair.store_replaced_ms > job.started_ms)
+        diverged.update(set(job.backup.diverged_nodes) - decided_nodes)
+        decided_nodes.update(job.backup.diverged_nodes, job.backup.confirmed_nodes)
+    return frozenset(diverged)

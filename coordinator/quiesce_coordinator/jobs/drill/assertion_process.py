@@ -1,0 +1,63 @@
+"""The child process that checks the assertions of a drill, with limited memory. SQL never runs in a daemon."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from quiesce.client import Client
+from quiesce.errors import QuiesceError
+from quiesce.limits import ASSERTION_MEMORY_BYTES, ASSERTION_S
+from quiesce.text import format_size
+from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.daemon.children import ChildProgram
+from quiesce_core.server.daemon_certificate import get_daemon_credentials
+
+if TYPE_CHECKING:
+    from quiesce.records import Row
+
+ASSERTION_CHECK = ChildProgram(
+    "assertions", f"{__name__}:check_assertions", str, ASSERTION_MEMORY_BYTES, may_quote_records=True
+)
+
+
+class AssertionTask(msgspec.Struct, frozen=True):
+    """The input of the child process. `address` is that of the temporary node."""
+
+    address: str
+    assertions: Sequence[DrillAssertion]
+
+
+def _judge_rows(rows: Iterable[Row]) -> str:
+    problem = "it returns no row"
+    for row in rows:
+        values = [value for name, value in row.items() if name not in ("@rid", "@version", "@class")]
+        if not values or not all(isinstance(value, bool) for value in values):
+            return "it returns other values than true and false. An example is `SELECT count(*) > 0 FROM V`"
+        if not all(values):
+            return "it is false"
+        problem = ""
+    return problem
+
+
+def check_assertion(client: Client, assertion: DrillAssertion) -> str:
+    """Return why an assertion fails, or an empty string. The text has no values of records."""
+    try:
+        with contextlib.closing(client.database(assertion.database).query(assertion.query)) as rows:  # type: ignore[type-var]
+            return _judge_rows(rows)
+    except MemoryError:
+        return f"it needs more than {format_size(ASSERTION_MEMORY_BYTES)} of memory"
+    except QuiesceError as error:
+        # Users without the right `read` see the result, and the message of an error can quote records.
+        return f"it fails with {error.name}. To see the whole error, run it in a console on the snapshot"
+
+
+def check_assertions(task: AssertionTask, parent: Parent[str]) -> None:
+    """The function of the child. It reports the result of `check_assertion` for each assertion."""
+    with Client([task.address], timeout=ASSERTION_S, **get_daemon_credentials()) as client:
+        for assertion in task.assertions:
+            parent.report(check_assertion(client, assertion))

@@ -1,0 +1,333 @@
+"""One restore drill: restores a snapshot into a temporary cluster, checks the result, and records it.
+
+`RunningDrill.run` performs the steps in order. It always ends, and it always removes the temporary cluster. A snapshot
+is verified only if every step has succeeded, including the record of the result beside the snapshot.
+
+With continuous backup, two steps follow that test the archive. If they fail, the drill fails, but the snapshot stays
+verified: it restores by itself.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Coroutine, Mapping
+from enum import StrEnum
+from typing import Any, TypeVar
+
+import msgspec
+import structlog
+
+from quiesce import __version__, reasons
+from quiesce.errors import DamagedObject, QuiesceError, is_error
+from quiesce.limits import ASSERTION_S
+from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
+from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RepositoryWait, RestoreProgress
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce_coordinator.jobs.drill.archive_proof import ProofTask
+from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
+from quiesce_coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
+from quiesce_coordinator.jobs.results import build_failure
+from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
+from quiesce_coordinator.repositories.access import RepositoryHandle
+from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.daemon.children import ChildFailed
+from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord
+from quiesce_core.snapshot.manifest import Manifest, decode_manifest
+
+log = structlog.get_logger("drill")
+Result = TypeVar("Result")
+
+
+class DrillStep(StrEnum):
+    """The steps of a drill, in order."""
+
+    # Read the manifest.
+    CHOOSE = "choose"
+    # Start a node that waits for a snapshot.
+    START = "start"
+    RESTORE = "restore"
+    # Wait until the node serves, and count its records.
+    COUNT = "count"
+    # Check the assertions of the user, if there are any.
+    ASSERT = "assert"
+    STOP = "stop"
+    # Check the node's data directory.
+    CHECK = "check"
+    # Write the result beside the snapshot.
+    RECORD = "record"
+    # Only with continuous backup: compare the snapshot with the one before it and the changes between them.
+    PROVE = "prove"
+    # Only with continuous backup: restore the end of the archive into a new node, unless it is this snapshot.
+    REPLAY = "replay"
+    # Remove the node and its files.
+    CLEAN = "clean"
+
+
+ARCHIVE_STEPS = (DrillStep.PROVE, DrillStep.REPLAY)
+# These steps are short, and follow a result that is decided. An interruption comes too late for them.
+_UNINTERRUPTIBLE_STEPS = (DrillStep.RECORD, DrillStep.CLEAN)
+
+
+class DrillTimeouts(msgspec.Struct, frozen=True):
+    """Time limit of each step in milliseconds. Steps without one may take any time while they make progress."""
+
+    choose_ms: int = 30_000
+    start_ms: int = 60_000
+    # Maximum time without progress, for RESTORE, CHECK and the ARCHIVE_STEPS.
+    stall_ms: int = 120_000
+    count_ms: int = 60_000
+    # For each assertion.
+    assert_ms: int = ASSERTION_S * 1000
+    stop_ms: int = 30_000
+    record_ms: int = 60_000
+    clean_ms: int = 60_000
+
+    def get_step_timeout_ms(self, step: DrillStep) -> int:
+        """Return the time limit of a step."""
+        return int(getattr(self, f"{step}_ms", self.stall_ms))
+
+
+class SnapshotRejected(Exception):
+    """The snapshot is damaged, or the restored data differ from it. `error` is the reason for users."""
+
+    def __init__(self, error: QuiesceError) -> None:
+        super().__init__(str(error))
+        self.error = error
+
+
+def build_step_error(job: Job, detail: str) -> QuiesceError:
+    """Return an error for the current step of a drill."""
+    return reasons.drill_failed(
+        drill_id=job.id,
+        snapshot_id=job.snapshot_id,
+        repository=job.repository,
+        step=job.step,
+        detail=detail.rstrip("."),
+    )
+
+
+class RunningDrill:
+    """One attempt of a drill."""
+
+    def __init__(
+        self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster
+    ) -> None:
+        self._runner, self._job, self._report = runner, runner.job, runner.job.drill
+        self._assertions = assertions_from_messages(self._report.assertions)
+        self._timeouts = timeouts
+        self._repository = repository
+        self._cluster = cluster
+        self._started_ms = clock_ms()
+
+    async def run(self) -> Job:
+        """Perform all steps, and return the result. The temporary cluster is removed even if this call is cancelled.
+
+        Raises:
+            QuiesceError: a step has failed. The machine may be at fault, not the snapshot.
+        """
+        try:
+            has_archive = await self._restore_and_check()
+            # A verification counts only if it is recorded beside the snapshot.
+            await self._store_result_in_repository(None)
+            if has_archive:
+                await self._test_archive()
+        except SnapshotRejected as rejected:
+            with warn_on_error("the failure of a drill is not recorded in the repository", QuiesceError):
+                await self._store_result_in_repository(rejected.error)
+            return build_failure(rejected.error)
+        except JobCancelled as reason:
+            return build_failure(build_step_error(self._job, str(reason)), cancelled=True)
+        finally:
+            await self._remove_temporary_cluster()
+        return Job(state=JOB_STATE_SUCCEEDED)
+
+    async def _restore_and_check(self) -> bool:
+        """Perform the steps that test the snapshot. Return whether its repository has an archive of its cluster.
+
+        Raises:
+            SnapshotRejected: the snapshot is at fault.
+            JobCancelled: the drill ends without a verdict on the snapshot.
+            QuiesceError: a step failed for another reason.
+        """
+        cluster = self._cluster
+        manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._choose())
+        self._report.content_id, self._report.bytes_raw = manifest.content_id, manifest.totals.bytes_raw
+        protection = self._repository.expected_protection.to_message()
+        address = self._repository.address_with_profile
+        await self._run_step(DrillStep.START, cluster.start(manifest))
+        try:
+            restored = await self._run_step(
+                DrillStep.RESTORE,
+                cluster.restore(address, protection, manifest.snapshot_id, self._report_restore_progress),
+            )
+        except QuiesceError as error:
+            if not is_error(error, DamagedObject, reasons.database_not_restored, reasons.index_not_restored):
+                raise
+            raise SnapshotRejected(error) from error
+        self._report.records, self._report.index_entries = restored.records, restored.index_entries
+        expected_counts = {database.name: database.records for database in manifest.databases}
+        self._reject_on_difference(
+            find_count_mismatch(expected_counts, await self._run_step(DrillStep.COUNT, cluster.count()))
+        )
+        assertion_error = await self._check_assertions()
+        await self._run_step(DrillStep.STOP, cluster.stop())
+        check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
+        self._report.links, self._report.dangling_links = check_result.links, check_result.dangling_links
+        self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
+        if assertion_error is not None:
+            # The snapshot is a true copy of wrong data. So this drill does not verify it, and does not reject it.
+            raise assertion_error
+        return has_archive
+
+    async def _choose(self) -> tuple[Manifest, bool]:
+        with self._runner.outlast_outages(self._repository.location):
+            manifest = await self._repository.find_manifest(self._job.snapshot_id)
+            return manifest, manifest.complete and await self._repository.has_archive(manifest.timeline_id)
+
+    async def _test_archive(self) -> None:
+        """Perform the ARCHIVE_STEPS."""
+        task = ProofTask(
+            self._repository.address_with_profile,
+            self._repository.expected_protection,
+            self._job.snapshot_id,
+        )
+        result = await self._run_step(DrillStep.PROVE, self._cluster.prove_archive(task, self._report_proof_progress))
+        self._report.proven_from_snapshot_id = result.base_id
+        await self._run_step(DrillStep.REPLAY, self._restore_end(task, ResolvedTarget.FromString(result.end)))
+        self._report.restored_end.MergeFromString(result.end)
+
+    async def _restore_end(self, source: ProofTask, end: ResolvedTarget) -> None:
+        """Restore the end of the archive in place of the snapshot. The node compares it with the checksums there."""
+        with self._runner.outlast_outages(self._repository.location):
+            base = await self._repository.find_manifest(end.snapshot_id)
+        if (
+            base.snapshot_id == source.snapshot_id
+            and end.position == ChangePosition(base.log_position.index).to_message()
+        ):
+            return
+        await self._cluster.clean()
+        await self._cluster.start(base)
+        restored = await self._cluster.restore(
+            source.repository,
+            source.protection.to_message(),
+            base.snapshot_id,
+            self._report_restore_progress,
+            end.position,
+        )
+        expected = decode_manifest(restored.point_manifest) if restored.point_manifest else base
+        expected_counts = {database.name: database.records for database in expected.databases}
+        if difference := find_count_mismatch(expected_counts, await self._cluster.count()):
+            raise build_step_error(self._job, f"at the end of the archive, {difference}")
+
+    async def _check_assertions(self) -> QuiesceError | None:
+        """Return the error if an assertion fails. The drill continues, because the snapshot may be damaged, too."""
+        if not self._assertions:
+            return None
+        problems = await self._run_step(
+            DrillStep.ASSERT, self._cluster.check_assertions(self._assertions, self._report_progress)
+        )
+        failures = [
+            # Not the query: it may quote records, and logs, alerts and users without `read` get this text.
+            f"assertion {number} on database `{assertion.database}`: {problem}"
+            for number, (assertion, problem) in enumerate(zip(self._assertions, problems, strict=True), 1)
+            if problem
+        ]
+        more = f". {len(failures)} of {len(problems)} assertions have failed" if len(failures) > 1 else ""
+        return build_step_error(self._job, failures[0] + more) if failures else None
+
+    def _reject_on_difference(self, difference: str) -> None:
+        if difference:
+            raise SnapshotRejected(build_step_error(self._job, difference))
+
+    async def _store_result_in_repository(self, error: QuiesceError | None) -> None:
+        record = build_drill_record(self._job, error, self._started_ms)
+        with self._runner.outlast_outages(self._repository.location):
+            await self._run_step(DrillStep.RECORD, self._repository.put_drill_record(record))
+
+    async def _remove_temporary_cluster(self) -> None:
+        try:
+            await self._run_step(DrillStep.CLEAN, self._cluster.clean())
+        except QuiesceError as error:
+            # Leftover files are removed before the next drill, and when a coordinator starts.
+            log.warning("files of a restore drill were not removed", id=self._job.id, error=error.message())
+        except asyncio.CancelledError:
+            await self._cluster.clean()
+            raise
+
+    async def _run_step(self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
+        """Perform one step, and record its duration. Raises JobCancelled or a QuiesceError."""
+        started_s, timeout_s = time.monotonic(), self._timeouts.get_step_timeout_ms(step) / 1000
+        log.info("restore drill", id=self._job.id, step=step, snapshot=self._job.snapshot_id)
+        try:
+            return await self._runner.run_step(step, work, timeout_s, cancellable=step not in _UNINTERRUPTIBLE_STEPS)
+        except ChildFailed as error:
+            raise build_step_error(self._job, str(error)) from error
+        finally:
+            self._report.parts.add(step=step, took_ms=int((time.monotonic() - started_s) * 1000))
+
+    def _report_progress(self, done: int = 0, total: int = 0, unit: str = "entries") -> None:
+        self._runner.report_progress()
+        self._runner.publish_progress(StepProgress(done=done, total=total, unit=unit) if done or total else None)
+
+    def _report_proof_progress(self, wait: RepositoryWait | None = None) -> None:
+        self._runner.report_repository_wait(wait)
+        self._report_progress()
+
+    def _report_restore_progress(self, restore: RestoreProgress) -> None:
+        self._runner.report_repository_wait(restore.repository_wait if restore.HasField("repository_wait") else None)
+        if restore.step == RESTORE_STEP_INDEX:
+            self._report_progress(restore.index_entries, unit="entries")
+        elif restore.step == RESTORE_STEP_CHECK:
+            self._report_progress(restore.records_checked, restore.records, "records")
+        else:
+            self._report_progress(restore.pages_done, restore.pages_total, "pages")
+
+
+def find_count_mismatch(expected: Mapping[str, int], actual: Mapping[str, int]) -> str:
+    """Return the first database whose number of records differs from the snapshot, as text; empty if there is none."""
+    if missing := sorted(expected.keys() - actual.keys()):
+        return f"database {missing[0]} is not there"
+    if unexpected := sorted(actual.keys() - expected.keys()):
+        return f"there is a database {unexpected[0]}, which the snapshot does not have"
+    for name, records in expected.items():
+        if actual[name] != records:
+            return f"database {name} has {actual[name]:,} records, and {records:,} in the snapshot"
+    return ""
+
+
+def find_check_mismatch(content_id: str, expected_counts: Mapping[str, int], check_result: DrillCheckResult) -> str:
+    """Return the first difference between the restored data and the snapshot, as text; empty if there is none.
+
+    Links to missing records are no failure: OrientDB permits them, so the original cluster had them. Equal content ids
+    prove that every record is unchanged. A link that the restore had broken would change its record.
+    """
+    if check_result.finding_count:
+        more = f", and {check_result.finding_count - 1} more" if check_result.finding_count > 1 else ""
+        return f"{check_result.first_finding}{more}"
+    if check_result.content_id != content_id:
+        return f"the content id is {check_result.content_id}, and {content_id} in the snapshot"
+    return find_count_mismatch(expected_counts, check_result.records)
+
+
+def build_drill_record(job: Job, error: QuiesceError | None, started_ms: int) -> DrillRecord:
+    """Return the record that is stored beside the snapshot."""
+    drill = job.drill
+    return DrillRecord(
+        drill_id=job.id,
+        snapshot_id=job.snapshot_id,
+        content_id=drill.content_id,
+        verified=error is None,
+        started_ms=started_ms,
+        ended_ms=max(clock_ms(), started_ms),
+        parts={part.step: part.took_ms for part in drill.parts},
+        records=drill.records,
+        bytes_raw=drill.bytes_raw,
+        index_entries=drill.index_entries,
+        links=drill.links,
+        dangling_links=drill.dangling_links,
+        error=DrillError(error.reason, error.message()) if error else None,
+        software=f"quiesce {__version__}",
+    )

@@ -1,0 +1,93 @@
+"""The jobs of restore drills. One drill runs at a time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+
+import structlog
+
+from quiesce import reasons
+from quiesce.client import AsyncClient
+from quiesce.errors import QuiesceError
+from quiesce.v1.drill_pb2 import DrillReport, RunDrillRequest
+from quiesce.v1.job_pb2 import JOB_KIND_DRILL, Job
+from quiesce_coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill, build_step_error
+from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
+from quiesce_coordinator.jobs.manager import JobHandler, generate_id
+from quiesce_coordinator.jobs.runner import JobRunner
+from quiesce_coordinator.repositories.access import Lane, Repositories
+from quiesce_coordinator.state.jobs import JobStore, is_running
+from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import LATEST
+
+log = structlog.get_logger("drill")
+
+# A drill that ends each coordinator that runs it must not be repeated for ever.
+MAX_ATTEMPTS = 5
+
+
+def build_drill_job(request: RunDrillRequest) -> Job:
+    """Return the job for a request."""
+    return Job(
+        kind=JOB_KIND_DRILL,
+        step=DrillStep.CHOOSE,
+        repository=request.repository,
+        snapshot_id=request.snapshot_id or LATEST,
+        policy=request.policy,
+        request_id=request.request_id,
+        drill=DrillReport(assertions=request.assertions),
+    )
+
+
+async def remove_drill_leftovers(scratch: ScratchDirectory) -> None:
+    """Remove the files that a drill of a crashed coordinator has left."""
+    try:
+        await asyncio.to_thread(scratch.remove_leftovers)
+    except QuiesceError as error:
+        # Drills will report this error.
+        log.warning("the directory for restore drills cannot be used", error=error.message())
+
+
+class DrillHandler(JobHandler):
+    """Admits and runs drills. `make_cluster` creates a temporary cluster."""
+
+    def __init__(
+        self,
+        client: AsyncClient,
+        repositories: Repositories,
+        make_cluster: Callable[[], TemporaryCluster],
+        timeouts: DrillTimeouts,
+    ) -> None:
+        self.store = JobStore(client, JOB_KIND_DRILL)
+        self._client = client
+        self._repositories = repositories
+        self._make_cluster = make_cluster
+        self._timeouts = timeouts
+
+    async def prepare(self, job: Job) -> None:
+        """Resolve `latest`. It means the lineage of this cluster, if the repository has a snapshot of it.
+
+        Raises:
+            UnknownSnapshot, SeveralClusters: it does not name one snapshot. That must not count as a failed drill.
+        """
+        repository = self._repositories.get(job.repository)
+        job.id, job.repository = job.id or f"drill-{generate_id()}", repository.location
+        if job.snapshot_id == LATEST:
+            lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
+            job.snapshot_id = (await repository.find_manifest(LATEST, lineage=lineage)).snapshot_id
+
+    def admit(self, job: Job, jobs: Sequence[Job]) -> None:  # noqa: ARG002
+        """Raise DrillRunning if another drill runs."""
+        for other in filter(is_running, jobs):
+            raise reasons.drill_running(drill_id=other.id, snapshot_id=other.snapshot_id)
+
+    async def run(self, runner: JobRunner) -> Job:
+        """Test the snapshot from the first step on."""
+        job = runner.job
+        if job.attempts > MAX_ATTEMPTS:
+            raise build_step_error(job, f"its coordinator has ended {MAX_ATTEMPTS} times")
+        job.drill.CopyFrom(DrillReport(assertions=job.drill.assertions))
+        repository = self._repositories.get(job.repository, Lane.JOBS)
+        return await RunningDrill(runner, self._timeouts, repository, self._make_cluster()).run()

@@ -1,0 +1,268 @@
+"""A temporary cluster for one drill: one real node in a child process.
+
+Its files are in a directory that only one coordinator uses, and that is empty between drills.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.errors import DeadlineExceeded, Unavailable, suppress_errors
+from quiesce.limits import ASSERTION_S
+from quiesce.text import format_size
+from quiesce.v1.change_pb2 import ChangePosition
+from quiesce.v1.node_pb2 import Member, RepositoryProtection, RepositoryWait, RestoreNodeRequest, RestoreProgress
+from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofResult, ProofTask
+from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
+from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_coordinator.jobs.restore import restore_cluster, survey_new_members
+from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_core.base.paths import read_free_bytes
+from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
+from quiesce_core.daemon.ports import find_free_port
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.lineage import generate_cluster_id
+from quiesce_core.snapshot.manifest import Manifest
+
+Result = TypeVar("Result")
+# Free space that a drill leaves for other processes, and the size of an empty node.
+RESERVE_BYTES = 64 << 20
+_EMPTY_NODE_BYTES = 64 << 20
+# A store needs about twice the size of the records, because of its indexes.
+_STORE_SIZE_FACTOR = 2
+_NODE_ID = 1
+_POLL_S = 0.1
+_MAX_PORT_ATTEMPTS = 3
+_EXIT_GRACE_S = 1.0
+# The deadline of a step comes before that for a silent child, because its error names the step.
+_SILENCE_FACTOR = 2
+
+
+@dataclass(frozen=True, slots=True)
+class DrillCheckResult:
+    """The result of the check of the node's data directory. `records` are by database."""
+
+    content_id: str
+    records: Mapping[str, int]
+    links: int
+    dangling_links: int
+    # The first finding, and the number of all findings.
+    first_finding: str = ""
+    finding_count: int = 0
+
+
+class DrillCheckReport(msgspec.Struct, frozen=True):
+    """The progress of the check. The last report has the result."""
+
+    done: int
+    total: int
+    result: DrillCheckResult | None = None
+
+
+DRILL_NODE = ChildProgram("drill node", "quiesce_tools.children.drill:run_drill_node", object)
+DRILL_CHECK = ChildProgram("drill check", "quiesce_tools.children.drill:check_drill_node", DrillCheckReport)
+
+
+class TemporaryCluster:
+    """Runs the temporary node. `idle_s` is the maximum time without progress during the restore.
+
+    All methods may raise QuiesceError or ChildFailed.
+    """
+
+    def __init__(self, scratch: ScratchDirectory, *, idle_s: float) -> None:
+        self._scratch = scratch
+        self._idle_s = idle_s
+        # The directory and all children, which `clean` removes.
+        self._resources = contextlib.AsyncExitStack()
+        # `start` sets these.
+        self._directory: Path
+        self._address: str
+        self._node: Child[object]
+        self._node_end: asyncio.Task[None]
+
+    async def start(self, manifest: Manifest) -> None:
+        """Start a node that waits for a snapshot, on another port if the first is taken.
+
+        Raises:
+            NoSpaceForDrill: there is not enough free space for the snapshot.
+        """
+        needed_bytes = manifest.totals.bytes_raw * _STORE_SIZE_FACTOR + _EMPTY_NODE_BYTES + RESERVE_BYTES
+        free_bytes = await self._create_directory()
+        if free_bytes < needed_bytes:
+            raise reasons.no_space_for_drill(
+                snapshot_id=manifest.snapshot_id,
+                path=self._scratch.path,
+                needed=format_size(needed_bytes),
+                free=format_size(free_bytes),
+            )
+        for _ in range(_MAX_PORT_ATTEMPTS - 1):
+            with suppress_errors(reasons.address_in_use):
+                return await self._start_node()
+        return await self._start_node()
+
+    async def restore(
+        self,
+        repository: str,
+        protection: RepositoryProtection,
+        snapshot_id: str,
+        on_progress: Callable[[RestoreProgress], None],
+        until: ChangePosition | None = None,
+    ) -> RestoreProgress:
+        """Load the snapshot, with the archived changes up to `until`, and return the last progress of the node.
+
+        Raises:
+            DamagedObject: an object of the snapshot is damaged.
+        """
+        request = RestoreNodeRequest(
+            repository=repository,
+            protection=protection,
+            snapshot_id=snapshot_id,
+            cluster_id=generate_cluster_id(),
+            members=[Member(node_id=_NODE_ID, address=self._address)],
+            until=until,
+            is_drill=True,
+        )
+
+        async def load_snapshot() -> RestoreProgress:
+            progress = RestoreProgress()
+            async with DaemonClient([self._address]) as client:
+                survey = await survey_new_members(client.admin, request.members)
+                progresses = restore_cluster(client.admin, request, survey, idle_s=self._idle_s)
+                async with contextlib.aclosing(progresses):
+                    async for progress in progresses:
+                        on_progress(progress)
+            return progress
+
+        async def load_once_connected() -> RestoreProgress:
+            while True:
+                try:
+                    return await load_snapshot()
+                except Unavailable as error:
+                    # gRPC may return the error of an attempt from before the node listened. The step has its own
+                    # deadline.
+                    if not error.never_sent:
+                        raise
+                await asyncio.sleep(_POLL_S)
+
+        return await self._run_while_node_alive(load_once_connected())
+
+    async def count(self) -> dict[str, int]:
+        """Wait until the node serves, and return the number of records of each database except `system`."""
+
+        async def fetch_record_counts() -> dict[str, int]:
+            # The node first restarts with the loaded data and elects itself. The step has its own deadline.
+            async with DaemonClient([self._address], timeout=self._idle_s) as client:
+                databases = await client.raw.list_databases(all=True)
+            return {
+                database.name: sum(cluster.records for cluster in database.clusters)
+                for database in databases
+                if database.name != SYSTEM
+            }
+
+        return await self._run_while_node_alive(fetch_record_counts())
+
+    async def check_assertions(
+        self, assertions: Sequence[DrillAssertion], on_progress: Callable[[], None]
+    ) -> list[str]:
+        """Run assertions on the node, in a child process. Return for each why it has failed, or an empty string."""
+        child = await self._start_child(ASSERTION_CHECK, AssertionTask(self._address, assertions), ASSERTION_S)
+        problems: list[str] = []
+        try:
+            async for problem in child:
+                problems.append(problem)
+                on_progress()
+        except ChildFailed as failure:
+            problems += [str(failure)] * (len(assertions) - len(problems))
+        return problems
+
+    async def prove_archive(self, task: ProofTask, on_progress: Callable[[RepositoryWait | None], None]) -> ProofResult:
+        """Prove the archive in a child process. Raises the errors of `prove_snapshot` and `resolve_target`."""
+        async for result in await self._start_child(PROOF, task, self._idle_s):
+            on_progress(result.repository_wait)
+        return result
+
+    async def stop(self) -> None:
+        """Stop the node with SIGTERM."""
+        self._node.send_signal(signal.SIGTERM)
+        await self._node_end
+
+    async def check(self, on_progress: Callable[[int, int], None]) -> DrillCheckResult:
+        """Check the data directory of the stopped node. `on_progress` gets the units that are done, and their total."""
+        async for report in await self._start_child(DRILL_CHECK, self._directory / "node", self._idle_s):
+            on_progress(report.done, report.total)
+        assert report.result is not None  # noqa: S101 — the function has returned
+        return report.result
+
+    async def clean(self) -> None:
+        """Kill all processes and remove the directory. May be called at any time. `start` may follow."""
+        await self._resources.aclose()
+
+    async def _create_directory(self) -> int:
+        """Create the directory of this drill, and return its free bytes."""
+        creation = asyncio.create_task(asyncio.to_thread(self._scratch.create))
+
+        async def remove_directory() -> None:
+            await asyncio.wait([creation])
+            if creation.exception() is None:
+                await asyncio.to_thread(self._scratch.remove, creation.result())
+
+        # A cancellation does not stop the thread, and `clean` must not miss its directory.
+        self._resources.push_async_callback(lambda: asyncio.shield(remove_directory()))
+        self._directory = await asyncio.shield(creation)
+        try:
+            return await asyncio.to_thread(read_free_bytes, self._directory)
+        except OSError as error:
+            raise reasons.build_disk_error("statvfs", self._directory, error) from error
+
+    async def _start_child(self, program: ChildProgram[Result], task: object, step_s: float | None) -> Child[Result]:
+        child = run_child(program, task, silence_s=step_s and step_s * _SILENCE_FACTOR, directory=self._directory)
+        return await self._resources.enter_async_context(child)
+
+    async def _start_node(self) -> None:
+        """Start a node, and wait until it awaits a snapshot. Raises AddressInUse if another process was faster."""
+        self._address = f"127.0.0.1:{find_free_port()}"
+        options = [
+            *("--await-restore", "--node-id", str(_NODE_ID), "--listen", self._address),
+            *("--data", str(self._directory / "node"), "--disk-reserve", str(RESERVE_BYTES), "--disk-ballast", "0"),
+        ]
+        self._node = await self._start_child(DRILL_NODE, options, None)
+        self._node_end = asyncio.create_task(self._node.wait())
+        self._resources.push_async_callback(_cancel_and_wait, self._node_end)
+        await self._run_while_node_alive(self._wait_until_awaiting_restore())
+
+    async def _wait_until_awaiting_restore(self) -> None:
+        async with DaemonClient([self._address]) as client:
+            while True:
+                with contextlib.suppress(Unavailable, DeadlineExceeded):
+                    await survey_new_members(client.admin, [Member(node_id=_NODE_ID, address=self._address)])
+                    return
+                await asyncio.sleep(_POLL_S)
+
+    async def _run_while_node_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
+        """Return the result of `work`. If the node ends first, raise its error or ChildFailed."""
+        node_end, work_task = self._node_end, asyncio.create_task(work)
+        try:
+            await asyncio.wait([node_end, work_task], return_when=asyncio.FIRST_COMPLETED)
+            if work_task.done() and isinstance(work_task.exception(), Unavailable):
+                # The connection closes shortly before the exit of the process is reported.
+                await asyncio.wait([node_end], timeout=_EXIT_GRACE_S)
+            if node_end.done() and (not work_task.done() or work_task.exception() is not None):
+                raise node_end.exception() or ChildFailed("its node was stopped")
+            return work_task.result()
+        finally:
+            await _cancel_and_wait(work_task)
+
+
+async def _cancel_and_wait(task: asyncio.Task[Any]) -> None:
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)

@@ -1,0 +1,155 @@
+"""The child process of a recovery. It runs one attempt, or one dry run.
+
+Its last `JobProgress` has the report or the error. The coordinator stops it with SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import chain
+from pathlib import Path
+
+from quiesce import reasons
+from quiesce.errors import InvalidDocument, JobTakenOver, QuiesceError, UnknownSnapshot
+from quiesce.limits import RECOVERY_MEMORY_BYTES
+from quiesce.records import RID
+from quiesce.records.changes import ChangePosition
+from quiesce.text import format_size
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgress
+from quiesce.v1.node_pb2 import RepositoryWait
+from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
+from quiesce.v1.recovery_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
+from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from quiesce_coordinator.jobs.results import build_failure
+from quiesce_coordinator.state.jobs import decode_job, is_running
+from quiesce_core.base.paths import resolve_shared_repository
+from quiesce_core.base.store_timeouts import RetryLimit
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.database import recover_database
+from quiesce_core.recovery.part import recover_part
+from quiesce_core.recovery.undo import undo_statement
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.link import report_bucket_waits
+from quiesce_core.schema.bodies import validate_and_read_class
+from quiesce_core.schema.system import SYSTEM
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.manifest import LATEST
+
+_POLL_S = 0.05
+# The cluster may elect a new leader meanwhile. That must not end the attempt.
+_CALL_TIMEOUT_S = 30.0
+
+
+class _SupervisedAttempt(RecoveryAttempt):
+    """Reports to the coordinator, and asks the job's document whether it still is the current attempt."""
+
+    def __init__(self, job: Job, task: RecoveryTask, client: DaemonClient, parent: Parent[JobProgress]) -> None:
+        super().__init__(job.id, job.attempts, job.recovery.version_floor, job.recovery.start_index)
+        self._document = task.document
+        self._client = client
+        self._parent = parent
+        self._reported = RecoveryProgress()
+
+    def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:
+        if self._parent.is_progress_due() or step != self._reported.step:
+            self._reported = RecoveryProgress(step=step, done=done, total=total)
+            self._parent.report(JobProgress(job=Job(recovery=Recovery(progress=self._reported))))
+
+    def report_repository_wait(self, wait: RepositoryWait) -> None:
+        """Repeat the last progress, with the reason why there is no newer one. Any thread."""
+        job = Job(recovery=Recovery(progress=self._reported), progress=StepProgress(repository_wait=wait))
+        self._parent.report(JobProgress(job=job))
+
+    def report_changes(self, changes: PartChanges) -> None:
+        self._parent.report(JobProgress(changes=changes))
+
+    async def save_start(self, version_floor: int, start_index: int) -> None:
+        self._parent.report(
+            JobProgress(job=Job(recovery=Recovery(version_floor=version_floor, start_index=start_index)))
+        )
+        # Only the coordinator writes the document. Its stall timeout, or a takeover, ends this wait.
+        while (await self._read_own_job()).version_floor != version_floor:  # noqa: ASYNC110 — it asks the nodes
+            await asyncio.sleep(_POLL_S)
+        await super().save_start(version_floor, start_index)
+
+    async def check_ownership(self) -> None:
+        await self._read_own_job()
+        self._parent.report(JobProgress(job=Job(recovery=Recovery(writing=True))))
+
+    async def _read_own_job(self) -> Recovery:
+        if self._document is None:
+            raise AssertionError("a dry run must change nothing")
+        rid = RID(*self._document)
+        record = (await self._client.database(SYSTEM).get([rid])).get(rid)
+        job = None if record is None else decode_job(record.document())
+        if job is None or not is_running(job) or job.attempts != self.number:
+            raise JobTakenOver(job_id=self.job_id)
+        if job.cancelling:
+            raise reasons.recovery_cancelled(job_id=self.job_id)
+        return job.recovery
+
+
+def _open_point(source: RecoverySource, request: RecoverRequest, attempt: RecoveryAttempt) -> RecoveryPoint:
+    if source.file:
+        point = open_snapshot_file(Path(source.file), source.passphrase, name=source.file_name)
+        if request.snapshot_id not in ("", LATEST, point.manifest.snapshot_id):
+            raise UnknownSnapshot(snapshot_id=request.snapshot_id, repository=source.file_name)
+        _validate_documents(point, request.database, attempt)
+    else:
+        repository = open_repository(
+            resolve_shared_repository(source.repository), expected=source.protection, retry_limit=RetryLimit.JOB
+        )
+        point = RecoveryPoint(
+            repository,
+            find_snapshot(repository, request.snapshot_id),
+            until=ChangePosition.from_message(request.point.position) if request.HasField("point") else None,
+            on_progress=lambda: attempt.report_progress("changes"),
+        )
+    return point
+
+
+def _validate_documents(point: RecoveryPoint, name: str, attempt: RecoveryAttempt) -> None:
+    """Raise DamagedObject for a body that no node has accepted. Anybody can write a file with correct checksums."""
+    database = point.open_database(name)
+    for record in chain.from_iterable(database.read_pages(database.list_pages())):
+        attempt.report_progress("open")
+        try:
+            if record.kind != RECORD_KIND_BLOB:
+                validate_and_read_class(record.body, name)
+        except InvalidDocument as error:
+            rid = RID(record.cluster, record.position)
+            raise point.repository.build_damage_error(f"{rid} of database {name}", error.fields["detail"]) from None
+
+
+async def _run_engine(task: RecoveryTask, job: Job, parent: Parent[JobProgress]) -> RecoveryReport:
+    request = job.recovery.request
+    async with DaemonClient(task.cluster, name="recovery", timeout=_CALL_TIMEOUT_S) as client:
+        attempt = _SupervisedAttempt(job, task, client, parent)
+        attempt.report_progress("open")
+        with report_bucket_waits(task.source.repository, attempt.report_repository_wait):
+            point = await asyncio.to_thread(_open_point, task.source, request, attempt)
+            # The coordinator does not know the snapshot in a file.
+            request.snapshot_id = point.manifest.snapshot_id
+            if request.HasField("undo"):
+                return await undo_statement(client, point, request, attempt)
+            recover = recover_part if request.HasField("selection") else recover_database
+            return await recover(client, point, request, attempt)
+
+
+async def run_recovery(task: RecoveryTask, parent: Parent[JobProgress]) -> None:
+    """The function of the child."""
+    job = Job.FromString(task.job)
+    try:
+        result = Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=await _run_engine(task, job, parent)))
+    except MemoryError:
+        error = reasons.recovery_too_large(limit=f"{format_size(RECOVERY_MEMORY_BYTES)} of memory")
+        result = build_failure(error)
+    except QuiesceError as error:
+        # Any error of a condition may quote the condition, or a value that it has met.
+        result = build_failure(error, shows_records=bool(job.recovery.request.selection.where))
+    result.recovery.request.snapshot_id = job.recovery.request.snapshot_id
+    parent.report(JobProgress(job=result))

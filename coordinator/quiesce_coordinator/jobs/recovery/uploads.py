@@ -1,0 +1,76 @@
+"""Snapshot files that callers have sent for a recovery. Such a file and its passphrase are only on this coordinator."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import secrets
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from quiesce import reasons
+from quiesce_coordinator.jobs.recovery.model import RecoverySource
+from quiesce_coordinator.state.spool import Spool, SpoolDirectory
+
+
+@dataclass(slots=True)
+class SnapshotUpload:
+    """A file. It is removed when its call has ended, and also the job that has taken it."""
+
+    id: str
+    user: str
+    directory: SpoolDirectory
+    source: RecoverySource
+    resources: contextlib.ExitStack
+    holder_count: int = 0
+    taken_by_job: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class SnapshotUploads:
+    """The files of this coordinator. `spool` limits their number and size."""
+
+    def __init__(self, spool: Spool) -> None:
+        self._spool = spool
+        self._uploads: dict[str, SnapshotUpload] = {}
+
+    @contextlib.contextmanager
+    def create(self, user: str, file_name: str, passphrase: str) -> Iterator[SnapshotUpload]:
+        """Provide the place for a file while the block runs. Raises the errors of `Spool.allocate_directory`."""
+        resources = contextlib.ExitStack()
+        directory = resources.enter_context(self._spool.allocate_directory())
+        source = RecoverySource(file=str(directory.path / "file"), file_name=file_name, passphrase=passphrase)
+        upload = SnapshotUpload(secrets.token_hex(16), user, directory, source, resources)
+        self._uploads[upload.id] = upload
+        release = self._hold(upload)
+        try:
+            yield upload
+        finally:
+            release()
+
+    def find_source(self, upload_id: str, user: str) -> RecoverySource:
+        """Return a file that a user has sent. Raises UploadGone."""
+        upload = self._uploads.get(upload_id)
+        if upload is None or upload.user != user:
+            raise reasons.upload_gone()
+        return upload.source
+
+    def hold_for_job(self, upload_id: str) -> Callable[[], None]:
+        """Keep a file, if it exists, until the returned function is called."""
+        upload = self._uploads.get(upload_id)
+        return (lambda: None) if upload is None else self._hold(upload)
+
+    def end_call(self, upload_id: str) -> None:
+        """Let the call of an upload end. Only a recorded job does that, because a failed request may be repeated."""
+        if upload := self._uploads.get(upload_id):
+            upload.taken_by_job.set()
+
+    def _hold(self, upload: SnapshotUpload) -> Callable[[], None]:
+        upload.holder_count += 1
+
+        def release() -> None:
+            upload.holder_count -= 1
+            if not upload.holder_count:
+                del self._uploads[upload.id]
+                upload.resources.close()
+
+        return release

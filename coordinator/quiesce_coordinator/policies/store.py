@@ -1,0 +1,133 @@
+"""The policies in the system database, and in manifests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import msgspec
+from google.protobuf.json_format import MessageToDict
+
+from quiesce import reasons
+from quiesce.errors import DuplicateKey, InvalidRequest
+from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
+from quiesce_coordinator.policies.spec import decode_spec
+from quiesce_coordinator.state.documents import ConfirmedDocumentStore, DocumentClass, StoredDocument, retry_on_conflict
+from quiesce_core.schema.system import POLICY, POLICY_KEY
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.manifest import PolicyDocument
+
+_ENCODER = msgspec.json.Encoder(enc_hook=partial(MessageToDict, preserving_proto_field_name=True))
+_DECODER = msgspec.json.Decoder(BackupPolicy, dec_hook=lambda _, fields: decode_spec(dict(fields)))
+POLICIES: DocumentClass[BackupPolicy] = DocumentClass(
+    POLICY,
+    POLICY_KEY,
+    encode=lambda policy: {POLICY_KEY: policy.spec.name, "policy": _ENCODER.encode(policy).decode()},
+    decode=lambda document: _DECODER.decode(str(document["policy"])),
+)
+MAX_POLICIES = 1_000
+
+
+class PolicyStore(ConfirmedDocumentStore[BackupPolicy]):
+    """Reads and writes policies. `changed` is set after each write, and wakes the work queue."""
+
+    def __init__(self, client: DaemonClient) -> None:
+        super().__init__(client, POLICIES)
+        self.changed = asyncio.Event()
+
+    async def compare_and_set(self, entry: StoredDocument[BackupPolicy], value: BackupPolicy) -> None:
+        """Write a policy if it has not changed since it was read."""
+        await super().compare_and_set(entry, value)
+        self.changed.set()
+
+    async def is_archive_paused(self) -> bool:
+        """Return whether a policy has continuous backup, and is paused."""
+        policy = find_continuous_policy(await self.load_policies())
+        return policy is not None and policy.paused
+
+    async def add_policy(self, policy: BackupPolicy) -> None:
+        """Write a new policy.
+
+        Raises:
+            PolicyExists: a policy with this name exists.
+            InvalidRequest: the cluster has `MAX_POLICIES` policies already.
+        """
+        await self.ensure_class()
+        if len(await self.load_all()) >= MAX_POLICIES:
+            raise InvalidRequest(detail=f"there are already {MAX_POLICIES} policies, the maximum")
+        try:
+            await self.create(policy)
+        except DuplicateKey:
+            raise reasons.policy_exists(policy=policy.spec.name) from None
+        self.changed.set()
+
+    async def check_database(self, name: str) -> None:
+        """Raise UnknownDatabase if the cluster has no database with this name."""
+        await self._client.raw.get_definition(name)
+
+    async def list_policies(self) -> list[StoredDocument[BackupPolicy]]:
+        """Return all policies, sorted by name."""
+        return sorted(await self.load_all(), key=lambda entry: entry.value.spec.name)
+
+    async def load_policies(self) -> list[BackupPolicy]:
+        """Like `list_policies`, for callers that change none."""
+        return [entry.value for entry in await self.list_policies()]
+
+    async def build_manifest_documents(self) -> list[PolicyDocument]:
+        """Return the documents of all policies for a restored cluster."""
+        return [
+            PolicyDocument(**POLICIES.encode(entry.value.reset_for_restored_cluster()))
+            for entry in await self.list_policies()
+        ]
+
+    async def find_policy(self, name: str) -> StoredDocument[BackupPolicy]:
+        """Return one policy.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+        """
+        for entry in await self.load_all():
+            if entry.value.spec.name == name:
+                return entry
+        raise reasons.unknown_policy(policy=name)
+
+    async def update_policy(
+        self, name: str, change: Callable[[BackupPolicy], BackupPolicy]
+    ) -> StoredDocument[BackupPolicy]:
+        """Apply a requested change to a policy. Try again if the scheduler changes the policy at the same time.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+        """
+
+        async def update() -> StoredDocument[BackupPolicy]:
+            entry = await self.find_policy(name)
+            await self.compare_and_set(entry, change(entry.value))
+            return entry
+
+        return await retry_on_conflict(update)
+
+    async def add_events(self, name: str, now_ms: int, lines: Sequence[str]) -> None:
+        """Add lines to the event log of a policy. Raises UnknownPolicy."""
+
+        def append_events(policy: BackupPolicy) -> BackupPolicy:
+            for line in lines:
+                policy = policy.with_event(now_ms, line)
+            return policy
+
+        if lines:
+            await self.update_policy(name, append_events)
+
+    async def delete_policy(self, name: str) -> None:
+        """Delete a policy, whatever its state.
+
+        Raises:
+            UnknownPolicy: no policy has this name.
+        """
+
+        async def delete() -> None:
+            await self.remove(await self.find_policy(name))
+
+        await retry_on_conflict(delete)
+        self.changed.set()

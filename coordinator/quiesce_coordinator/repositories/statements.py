@@ -1,0 +1,240 @@
+"""Searches the history of this cluster, and of the primaries before it, for `quiesce history` and `quiesce undo`.
+
+A user asks right after a mistake, when the archive is seconds behind. So each search first waits until the archive has
+all writes that were confirmed before the call (neondatabase/neon#2579).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+from quiesce import reasons
+from quiesce.errors import ArchiveDiverged, QuiesceError, is_error, suppress_errors
+from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.text import clock_ms, format_duration, format_time
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
+from quiesce.v1.recovery_pb2 import ArchiveRange, RecoverRequest
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
+from quiesce_coordinator.repositories.access import Lane, RepositoryHandle
+from quiesce_coordinator.repositories.lineage import LineageChecker
+from quiesce_coordinator.state.change_log import fetch_change_log, is_unchanged_since_promotion
+from quiesce_core.base.cluster_role import build_read_only_error
+from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
+from quiesce_core.recovery.history import read_history
+from quiesce_core.recovery.undo_selection import resolve_undo
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.chain import ArchiveChain, open_chain
+from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.server.access import CALLER
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.manifest import LATEST, Manifest
+
+Result = TypeVar("Result")
+_POLL_S = 0.25
+_ARCHIVER_START_S = 105
+# Nothing marks the last write of a statement. One that has not written for this long counts as ended.
+_QUIET_S = 2.0
+# With the wait for the archive, this is below the time of a call. So the caller gets the error that helps.
+_HISTORY_S = SNAPSHOT_READ_S - ARCHIVE_WAIT_S - 5
+
+
+class StatementSearch:
+    """Finds statements and times in the archive of the running cluster. Searches raise ChangeLogOff and NoArchive.
+
+    `is_archive_paused` returns whether the policy with continuous backup is paused.
+    """
+
+    def __init__(
+        self, client: DaemonClient, lineage_checker: LineageChecker, is_archive_paused: Callable[[], Awaitable[bool]]
+    ) -> None:
+        self._client = client
+        self._lineage_checker = lineage_checker
+        self._is_archive_paused = is_archive_paused
+
+    async def find_point(
+        self, repository: RepositoryHandle, request: RecoverRequest | OpenSnapshotDatabaseRequest, lineage: Lineage
+    ) -> tuple[Manifest, ResolvedTarget | None]:
+        """Return what `targets.find_point` does, also for a target that the archive has not reached yet."""
+        snapshot_id, target = request.snapshot_id or LATEST, request.at
+        if not request.HasField("at"):
+            return await repository.find_manifest(snapshot_id, request.source_cluster, lineage), None
+
+        async def resolve(live_log: tuple[str, ChangeLogStatus] | None) -> tuple[Manifest, ResolvedTarget | None]:
+            options = {"lineage": lineage, "database": request.database, "live_log": live_log}
+            return await repository.in_lane(Lane.SEARCHES).run(
+                lambda opened: find_point(opened, snapshot_id, request.source_cluster, target, **options)
+            )
+
+        try:
+            return await resolve(None)
+        except QuiesceError as error:
+            if not is_error(error, reasons.outside_recovery_window):
+                raise
+            if target.before_statement or 0 < target.time_ms <= clock_ms() + CLOCK_TOLERANCE_MS:
+                with suppress_errors(
+                    reasons.change_log_off, reasons.no_archive, reasons.archive_behind, ArchiveDiverged
+                ):
+                    timeline_id = await self._lineage_checker.check_archive(repository)
+                    await self._wait_for_log_time(target.time_ms)
+                    return await resolve(
+                        (timeline_id, await self._wait_for_archive(repository, timeline_id, target.time_ms))
+                    )
+            raise
+
+    async def _wait_for_log_time(self, time_ms: int) -> None:
+        """Wait until no more changes can get this time. The time of an idle log advances every two seconds."""
+        deadline_s = time.monotonic() + ARCHIVE_WAIT_S
+        while (await self._fetch_change_log()).time_ms <= time_ms and time.monotonic() < deadline_s:  # noqa: ASYNC110 — it asks the nodes
+            await asyncio.sleep(_POLL_S)
+
+    async def read_history(self, repository: RepositoryHandle, request: GetHistoryRequest) -> GetHistoryResponse:
+        """Answer a request. If the archive stays behind, the answer has a warning. Raises HistoryTimeout."""
+        replication = await self._client.admin.get_replication()
+        if replication.role == CLUSTER_ROLE_STANDBY:
+            raise build_read_only_error(replication)
+        warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
+        try:
+            if not await self._is_paused_since_promotion(await self._fetch_change_log()):
+                await self._wait_for_archive(repository, timeline_id, request.until_ms)
+        except QuiesceError as error:
+            if not is_error(error, reasons.archive_behind):
+                raise
+            warnings.append(error.message())
+        timeout = reasons.history_timeout(seconds=_HISTORY_S)
+        response = await self._search(
+            repository, timeline_id, lambda chain: read_history(chain, request, _HISTORY_S / 2), _HISTORY_S, timeout
+        )
+        response.warnings.extend(warnings)
+        return response
+
+    async def resolve_undo(self, repository: RepositoryHandle, request: RecoverRequest) -> None:
+        """Put the statements, their database and the recovery point before them into a request.
+
+        Raises:
+            ArchiveBehind: the archive may lack a part of a statement, or later writes.
+            PromotionNotArchived: the cluster has changed since its promotion, and its policy is still paused.
+            StatementRunning: a statement still writes.
+            QuiesceError: the errors of `resolve_undo`. Statements in databases of other users are unknown.
+        """
+        timeline_id = await self._lineage_checker.check_archive(repository)
+        change_log = await self._fetch_change_log()
+        if await self._is_paused_since_promotion(change_log):
+            if not await is_unchanged_since_promotion(self._client, change_log):
+                raise reasons.promotion_not_archived()
+            unarchived = ArchiveRange(timeline_id=timeline_id, after=change_log.enabled_at)
+            await self._find_statements(repository, timeline_id, request, unarchived)
+            return
+        now_ms = (await self._wait_for_archive(repository, timeline_id)).time_ms
+        total = await self._find_statements(repository, timeline_id, request)
+        if now_ms - total.last_ms < _QUIET_S * 1000:
+            last = ChangePosition.from_message(total.last)
+            await asyncio.sleep(_QUIET_S)
+            await self._wait_for_archive(repository, timeline_id)
+            if (
+                ChangePosition.from_message((await self._find_statements(repository, timeline_id, request)).last)
+                != last
+            ):
+                raise reasons.statement_running(statement=format_statement_id(request.undo.resolved.ids[-1]))
+
+    async def wait_after_takeover(self, repository: RepositoryHandle) -> None:
+        """Wait until the archive has all writes so far, although its archiver starts again.
+
+        Raises:
+            ArchiveBehind, PromotionNotArchived: it lacks some writes.
+        """
+        if await self._is_paused_since_promotion(await self._fetch_change_log()):
+            raise reasons.promotion_not_archived()
+        await self._wait_for_archive(
+            repository, await self._lineage_checker.fetch_timeline_id(), extra_s=_ARCHIVER_START_S
+        )
+
+    async def _is_paused_since_promotion(self, change_log: ChangeLogStatus) -> bool:
+        return await self._has_archived_nothing_since_promotion(change_log) and await self._is_archive_paused()
+
+    async def _has_archived_nothing_since_promotion(self, change_log: ChangeLogStatus) -> bool:
+        if change_log.HasField("archived"):
+            return False
+        return bool((await self._lineage_checker.fetch_lineage()).list_takeovers())
+
+    async def _find_statements(
+        self,
+        repository: RepositoryHandle,
+        timeline_id: str,
+        request: RecoverRequest,
+        unarchived: ArchiveRange | None = None,
+    ) -> StatementSummary:
+        caller = CALLER.get()
+
+        def is_allowed(database: str) -> bool:
+            return caller is None or caller.can_use_database(database)
+
+        timeout = reasons.recovery_too_large(limit=format_duration(RECOVERY_S))
+        await self._search(
+            repository,
+            timeline_id,
+            lambda chain: resolve_undo(chain, request, is_allowed, unarchived),
+            RECOVERY_S,
+            timeout,
+        )
+        return request.undo.resolved.total
+
+    async def _wait_for_archive(
+        self, repository: RepositoryHandle, timeline_id: str, until_ms: int = 0, *, extra_s: float = 0
+    ) -> ChangeLogStatus:
+        """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
+        wait_s = ARCHIVE_WAIT_S + extra_s
+        change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + wait_s
+        last = ChangePosition.from_message(change_log.last)
+        # Just after the policy of a promoted standby is resumed, its archiver has not written the first file yet.
+        is_starting = (
+            await self._has_archived_nothing_since_promotion(change_log) and not await self._is_archive_paused()
+        )
+        while True:
+            end = await repository.in_lane(Lane.SEARCHES).run(lambda opened: Archive(opened, timeline_id).read_end())
+            if end is None:
+                if not is_starting or time.monotonic() > deadline_s:
+                    raise reasons.no_archive(repository=repository.location)
+            elif end.position >= last or 0 < until_ms < end.time_ms:
+                return change_log
+            elif time.monotonic() > deadline_s:
+                raise reasons.archive_behind(
+                    repository=repository.location, time=format_time(end.time_ms), seconds=wait_s
+                )
+            await asyncio.sleep(_POLL_S)
+
+    async def _fetch_change_log(self) -> ChangeLogStatus:
+        change_log = await fetch_change_log(self._client)
+        if not change_log.enabled:
+            raise reasons.change_log_off()
+        return change_log
+
+    async def _search(
+        self,
+        repository: RepositoryHandle,
+        timeline_id: str,
+        search: Callable[[ArchiveChain], Result],
+        timeout_s: float,
+        timeout: QuiesceError,
+    ) -> Result:
+        """Run a search in a thread. It stops at its next file after the deadline, or after the caller has gone."""
+        takeovers = (await self._lineage_checker.fetch_lineage()).list_takeovers()
+        deadline_s, is_abandoned = time.monotonic() + timeout_s, threading.Event()
+
+        def check_deadline() -> None:
+            if is_abandoned.is_set() or time.monotonic() > deadline_s:
+                raise timeout
+
+        try:
+            return await repository.in_lane(Lane.SEARCHES).run(
+                lambda opened: search(open_chain(Archive(opened, timeline_id, on_read=check_deadline), takeovers))
+            )
+        finally:
+            is_abandoned.set()

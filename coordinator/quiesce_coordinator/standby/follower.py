@@ -1,0 +1,166 @@
+"""The archive follower: a child process of a standby's leading coordinator that sends change files to the nodes.
+
+Like the archiver, it ends at any error. The next one continues after the cursor, which the nodes store together with
+the changes. Each request names the cursor that it expects, so two followers at once do no harm.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable
+from functools import partial
+from itertools import accumulate
+from typing import TypeVar
+
+import msgspec
+
+from quiesce import reasons
+from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
+from quiesce.records.changes import ChangePosition, check_known_fields
+from quiesce.v1.change_pb2 import ApplyChangesRequest, ArchiveCursor, Change, WatchResponse
+from quiesce_coordinator.repositories.waiting import describe_outage, wait_for_repositories
+from quiesce_core.base.paths import resolve_shared_repository, strip_profile
+from quiesce_core.base.store_timeouts import RetryLimit
+from quiesce_core.daemon.child_protocol import Parent
+from quiesce_core.daemon.children import ChildProgram
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.archive.archive_format import ChangeFile
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
+from quiesce_core.snapshot.containers import compute_digest
+
+Result = TypeVar("Result")
+# Each look for the next file is one request to the bucket.
+_POLL_INTERVAL_S = 1.0
+# A request ends with the command that reaches this size. Reads on the standby wait while it is applied.
+_REQUEST_BYTES = MEBIBYTE // 2
+# A node stops applying a request after 8 MiB of stored records. If small link changes of a large vertex filled the
+# request, most of them would go through the Raft log many times before they are applied.
+_VERTEX_BYTES_PER_REQUEST_BYTE = 16
+PART_BYTES = 8 * MEBIBYTE
+_CALL_TIMEOUT_S = 60.0
+# The maximum time for a small request to a directory. Requests to a bucket have their own deadlines.
+_HANG_S = 120.0
+
+
+class FollowerTask(msgspec.Struct, frozen=True):
+    """The addresses of the nodes, that of the repository with its profile, and what the cluster remembers about it."""
+
+    cluster: list[str]
+    repository: str
+    protection: Protection
+    # If set, the follower ends at this position, and does not wait for a file that is missing.
+    until: ChangePosition | None = None
+
+
+class FollowerReport(msgspec.Struct, frozen=True):
+    """A step has succeeded, or the follower still waits for the repository. `outage` says why its requests fail."""
+
+    has_succeeded: bool
+    outage: str = ""
+
+
+FOLLOWER = ChildProgram(
+    "archive follower", "quiesce_coordinator.standby.follower:run_follower", FollowerReport, CHILD_MEMORY_BYTES
+)
+
+
+async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> None:
+    """The function of the child. It reports each step and each wait, and returns if a request has no effect."""
+    address = resolve_shared_repository(task.repository)
+    location = strip_profile(address)
+
+    def report_wait() -> None:
+        parent.report(FollowerReport(has_succeeded=False, outage=describe_outage(location)))
+
+    async def read(call: Callable[[], Result]) -> Result:
+        return await wait_for_repositories(asyncio.to_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
+
+    async with DaemonClient(task.cluster, name="archive follower", timeout=_CALL_TIMEOUT_S) as client:
+        replication = await client.admin.get_replication()
+        repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
+        archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
+        while task.until is None or ChangePosition.from_message(cursor.position) < task.until:
+            if (file := await read(partial(read_next_file, archive, cursor))) is None:
+                if task.until is not None:
+                    return
+                parent.report(FollowerReport(has_succeeded=True))
+                await asyncio.sleep(_POLL_INTERVAL_S)
+                continue
+            requests = FileRequests(archive, file)
+            previous_digest = cursor.file_digest
+            while cursor.file_digest == previous_digest:
+                before, cursor = cursor, await send_in_parts(client.admin, requests.build_next(cursor))
+                if cursor == before:
+                    return
+                parent.report(FollowerReport(has_succeeded=True))
+
+
+def read_next_file(archive: Archive, cursor: ArchiveCursor) -> ChangeFile | None:
+    """Return the file that continues after a cursor, or None if it does not exist.
+
+    Raises:
+        StandbyStopped: the file is a gap, or belongs to another history.
+        DamagedObject, ChangesNotArchived, RepositoryUnusable: it cannot be read.
+    """
+    position, number = ChangePosition.from_message(cursor.position), cursor.file_number + 1
+    if not cursor.file_digest:
+        number = archive.find_files(position.previous(), position).start
+    if not archive.has_file(number):
+        return None
+    file = archive.read_file(number)
+    span = file.header.span
+    if span.gap:
+        raise reasons.standby_stopped(detail=f"the archive has a gap after position {span.after}, because {span.gap}")
+    if cursor.file_digest not in ("", file.header.previous) or not span.after <= position <= span.until:
+        raise reasons.standby_stopped(detail=f"change file {number} does not continue the files that it has applied")
+    return file
+
+
+def _weigh_change(change: Change) -> int:
+    """Return how many bytes of a request a change takes up, including a share of the vertices that it edits."""
+    vertex_bytes = sum(links.previous_size for columns in change.clusters for links in columns.link_changes)
+    return change.ByteSize() + vertex_bytes // _VERTEX_BYTES_PER_REQUEST_BYTE
+
+
+class FileRequests:
+    """Divides a change file into requests. Raises DamagedObject."""
+
+    def __init__(self, archive: Archive, file: ChangeFile) -> None:
+        header = file.header
+        self._changes = list(archive.decode_with_secrets(file))
+        self._positions = [ChangePosition.from_message(change.position) for change in self._changes]
+        self._offsets = list(accumulate(map(_weigh_change, self._changes), initial=0))
+        self._end = ArchiveCursor(
+            position=header.span.until.to_message(),
+            time_ms=header.span.until_ms,
+            file_number=header.number,
+            file_digest=header.digest,
+        )
+
+    def build_next(self, cursor: ArchiveCursor) -> ApplyChangesRequest:
+        """Return the request with the next whole commands. Raises StandbyOutdated, at which the nodes would stop."""
+        first = bisect_right(self._positions, ChangePosition.from_message(cursor.position))
+        end = bisect_left(self._offsets, self._offsets[first] + _REQUEST_BYTES)
+        request = ApplyChangesRequest(after=cursor, until=self._end)
+        if end < len(self._changes):
+            end = bisect_right(self._positions, self._positions[end - 1])
+            request.until.CopyFrom(cursor)
+            request.until.position.CopyFrom(self._changes[end - 1].position)
+            request.until.time_ms = self._changes[end - 1].time_ms
+        message = WatchResponse(changes=self._changes[first:end])
+        check_known_fields(message)
+        request.data = message.SerializeToString()
+        return request
+
+
+async def send_in_parts(admin: DaemonAdmin, request: ApplyChangesRequest) -> ArchiveCursor:
+    """Send a request that may be too large for one message, and return the cursor of the standby afterwards."""
+    data = request.data
+    *parts, request.data = (data[start : start + PART_BYTES] for start in range(0, len(data) or 1, PART_BYTES))
+    for part in parts:
+        await admin.apply_changes(ApplyChangesRequest(after=request.after, data=part))
+        request.parts.append(compute_digest(part))
+    return (await admin.apply_changes(request)).cursor

@@ -1,0 +1,153 @@
+"""The upkeep of a standby: it runs the archive follower, and checks that a quiet archive is really at its end.
+
+To the follower, a lost file, retention and a replaced primary all look like an idle primary. So without the check, the
+standby would stop silently, as in benbjohnson/litestream#1515.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication, StandbySource
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.policies.timetable import RunRetry
+from quiesce_coordinator.repositories.lineage import LineageDecisions
+from quiesce_coordinator.standby.follower import FOLLOWER, FollowerReport, FollowerTask
+from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkItem, WorkPostponed, WorkQueue, postpone_on_error
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
+from quiesce_core.daemon.children import ChildFailed, run_child
+from quiesce_core.repository import Repository
+from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
+from quiesce_core.repository.archive.archive_format import get_group
+from quiesce_core.repository.archive.promotions import PromotionMarkers
+from quiesce_core.snapshot.lineage import Lineage
+
+_FOLLOW_KEY = WorkKey(WorkKind.FOLLOW)
+CHECK_SOURCE_KEY = WorkKey(WorkKind.CHECK_SOURCE)
+_RETRY = RunRetry(first_ms=250, max_ms=8_000)
+_CHECK_INTERVAL_MS = 30_000
+# The follower reports while it waits for the repository, but not while it sends a large command to the nodes.
+_SILENCE_S = 256.0
+# The clocks of a restored cluster may be this far behind the clocks of the primary.
+_CLOCK_MARGIN_MS = 3_600_000
+
+
+def read_source_end(repository: Repository, replication: Replication) -> ArchiveEnd:
+    """Return the end of the archive that a standby follows.
+
+    Raises:
+        StandbyStopped: the archive does not continue after the cursor.
+        DamagedObject, RepositoryUnusable: the next file is lost, or the end is not known.
+    """
+    archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
+    end, position = archive.read_end(), ChangePosition.from_message(cursor.position)
+    if end is None or end.position < position:
+        # A failover may have taken later changes from another repository.
+        raise reasons.standby_stopped(
+            detail=f"its repository lacks position {position}. If a failover was interrupted, only repeat "
+            "`quiesce standby promote --force`. Otherwise the archive was deleted or set back"
+        )
+    if not cursor.file_digest or end.digest == cursor.file_digest:
+        return end
+    if end.number <= cursor.file_number:
+        raise reasons.standby_stopped(detail=f"change file {end.number} is not the file that it has applied")
+    if get_group(cursor.file_number + 1) < archive.read_first_group():
+        raise reasons.standby_stopped(detail=f"retention has deleted the changes after position {position}")
+    archive.read_file_header(cursor.file_number + 1)
+    return end
+
+
+def check_not_obsolete(repository: Repository, source: StandbySource, own_id: str, last_alive_ms: int) -> None:
+    """Check that no other cluster has replaced a primary, whose archive ends at the Unix time `last_alive_ms`.
+
+    Raises:
+        StandbyObsolete: another standby was promoted, or the primary was restored, salvaged or rolled back.
+    """
+    for name, marker in PromotionMarkers(repository, source.cluster_id).read_promotions().items():
+        if marker is None:
+            raise reasons.standby_obsolete(detail=f"its primary has the promotion marker {name}, which is damaged")
+        if marker.successor_id != own_id:
+            detail = f"cluster {marker.successor_id} was promoted in the place of its primary"
+            raise reasons.standby_obsolete(detail=detail)
+    # The primary reports damaged manifests.
+    for manifest in repository.iter_manifests_newest_first(on_damage=lambda _: None):
+        is_descendant = Lineage.from_manifest(manifest).descends_from(source.cluster_id)
+        # After a trial restore, the archive goes on.
+        is_restored = is_descendant and manifest.log_position.time_ms > last_alive_ms
+        if is_restored or source.timeline_id in manifest.earlier_timelines:
+            detail = f"its primary was restored, salvaged or rolled back, as snapshot {manifest.snapshot_id} shows"
+            raise reasons.standby_obsolete(detail=detail)
+        if (
+            manifest.cluster_id == source.cluster_id
+            and manifest.log_position.time_ms < last_alive_ms - _CLOCK_MARGIN_MS
+        ):
+            return
+
+
+class StandbySupervisor:
+    """Plans and runs the work of a standby. `cluster` has the addresses of its nodes."""
+
+    def __init__(self, context: UpkeepContext, queue: WorkQueue, cluster: Sequence[str]) -> None:
+        self._context = context
+        self._queue = queue
+        self._cluster = list(cluster)
+
+    def plan(self, _policies: Sequence[BackupPolicy], _decisions: LineageDecisions) -> Iterator[WorkItem]:
+        """Yield the follower and the check."""
+        roles = (CLUSTER_ROLE_STANDBY,)
+        yield WorkItem(_FOLLOW_KEY, self._run_follower, retry=_RETRY, is_endless=True, roles=roles)
+        yield WorkItem(CHECK_SOURCE_KEY, self.check_source, period_ms=_CHECK_INTERVAL_MS, retry=_RETRY, roles=roles)
+
+    async def _run_follower(self) -> None:
+        with postpone_on_error():
+            source = (await self._context.client.admin.get_replication()).source
+            await self._context.repositories.known.load()
+        await self.follow_archive(source.repository, on_report=self._record_report)
+        raise WorkPostponed
+
+    def _record_report(self, report: FollowerReport) -> None:
+        self._queue.record_outage(_FOLLOW_KEY, report.outage)
+        if report.has_succeeded:
+            self._queue.record_result(_FOLLOW_KEY)
+
+    async def follow_archive(
+        self,
+        name: str,
+        *,
+        until: ChangePosition | None = None,
+        on_report: Callable[[FollowerReport], None] = lambda _: None,
+    ) -> None:
+        """Run an archive follower for a repository. Raises FollowerFailed, and the errors of `read_next_file`."""
+        repository = self._context.get_repository(name)
+        task = FollowerTask(self._cluster, repository.address_with_profile, repository.expected_protection, until)
+        try:
+            async with run_child(FOLLOWER, task, silence_s=_SILENCE_S) as child:
+                async for report in child:
+                    on_report(report)
+        except ChildFailed as failure:
+            raise reasons.follower_failed(detail=failure) from failure
+
+    async def check_source(self) -> None:
+        """Raise PromotionUnfinished, or the errors of `check_not_obsolete` and `read_source_end`."""
+        with postpone_on_error():
+            replication = await self._context.client.admin.get_replication()
+            last_result = (await self._queue.load_results()).get_worst(CHECK_SOURCE_KEY)
+        handle = self._context.get_repository(replication.source.repository)
+        try:
+            await handle.run(lambda repository: self._check_repository(repository, replication))
+        except QuiesceError as error:
+            was_obsolete = last_result.reason == reasons.standby_obsolete.reason
+            if was_obsolete and not is_error(error, reasons.standby_obsolete):
+                # A failover relies on the stored result if the repository is lost, so an outage must not replace it.
+                raise WorkPostponed from None
+            raise
+
+    def _check_repository(self, repository: Repository, replication: Replication) -> None:
+        own_id = self._context.client.cluster_id or ""
+        end = read_source_end(repository, replication)
+        check_not_obsolete(repository, replication.source, own_id, end.time_ms)
+        if own_id in PromotionMarkers(repository, replication.source.cluster_id).list_successors():
+            raise reasons.promotion_unfinished()
