@@ -23,7 +23,7 @@ repos:
         name: biome and actionlint
         entry: make --silent lint-page lint-workflows
         language: system
-        files: ^(quiesce_tools/web/page|\.github)/
+        files: ^(cli/quiesce_cli/web/page|\.github)/
         pass_filenames: false
       - id: rustfmt
         name: cargo fmt

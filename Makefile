@@ -194,7 +194,7 @@ lint-proto: $(LINT_GROUP)
 
 lint-page: lint-tools
 	$(call say,JavaScript of the status page)
-	@PATH="$(BIN):$$PATH" biome lint --error-on-warnings quiesce_tools/web/page
+	@PATH="$(BIN):$$PATH" biome lint --error-on-warnings cli/quiesce_cli/web/page
 
 lint-workflows: lint-tools
 	$(call say,workflows and hooks)

@@ -152,7 +152,7 @@ def _interrupt_once(number: int, _frame: object) -> None:
 def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bool) -> dict[str, str]:
     """Find or build all programs before the first measurement. Return the versions of the peers."""
     # As an installation does. With PYTHONDONTWRITEBYTECODE, each new process would compile all its modules.
-    for package in ("quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator"):
+    for package in ("quiesce", "quiesce_core", "quiesce_cli", "nodes", "coordinator"):
         compileall.compile_dir(ROOT / package, quiet=1)
     versions = {}
     for peer in sorted({peer for case in cases for peer in case.peers} - set(without)):

@@ -39,7 +39,7 @@ def run(directory: Path, *, records: int = RECORDS, cases: dict[str, list[str]] 
 
 
 def _measure(cluster: Cluster, file: Path, database: str, records: int, options: list[str]) -> str:
-    command = [sys.executable, "-m", "quiesce_tools", "import", str(file), "--database", database, *options]
+    command = [sys.executable, "-m", "quiesce_cli", "import", str(file), "--database", database, *options]
     started = time.perf_counter()
     process = subprocess.Popen(
         [*command, "--cluster", cluster.addresses], cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL

@@ -274,7 +274,7 @@ class _Quiesce(_System):
 
     def _build_restore_command(self, target: Path) -> list[str]:
         options = ["--repository", self._s3.address(self._prefix, self.link.endpoint), "--data", str(target)]
-        return [sys.executable, "-m", "quiesce_tools", "restore", "latest", *options, "--nodes", "1"]
+        return [sys.executable, "-m", "quiesce_cli", "restore", "latest", *options, "--nodes", "1"]
 
 
 class _Restic(_System):

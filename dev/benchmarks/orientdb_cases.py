@@ -63,7 +63,7 @@ def _command_seconds(cluster: Cluster, *arguments: str) -> float:
     """Run `quiesce` as a user does, and return how long it took. The start of its process is included."""
     began = time.perf_counter()
     subprocess.run(
-        [sys.executable, "-m", "quiesce_tools", *arguments, "--cluster", cluster.addresses],
+        [sys.executable, "-m", "quiesce_cli", *arguments, "--cluster", cluster.addresses],
         check=True, cwd=ROOT, timeout=TIMEOUT_S, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE,
     )  # fmt: skip
     return time.perf_counter() - began

@@ -74,9 +74,7 @@ def _measure_command(*arguments: str) -> tuple[float, float, float]:
     """Run `quiesce`, and return its seconds, its seconds of processor time, and its peak memory in MiB."""
     began_s = time.perf_counter()
     with tempfile.TemporaryFile("w+") as log:
-        process = subprocess.Popen(
-            [sys.executable, "-m", "quiesce_tools", *arguments], cwd=ROOT, stdout=log, stderr=log
-        )
+        process = subprocess.Popen([sys.executable, "-m", "quiesce_cli", *arguments], cwd=ROOT, stdout=log, stderr=log)
         _, status, usage = os.wait4(process.pid, 0)
         if status:
             log.seek(0)

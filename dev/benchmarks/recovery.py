@@ -79,7 +79,7 @@ class Site:
         requests, sent_bytes, began = len(self.proxy.requests), sum(self.proxy.answer_bytes), time.perf_counter()
         node_pids = [node.pid for node in self.cluster.nodes.values() if node.running]
         nodes_processor_s = cpu_seconds(node_pids)
-        command = [sys.executable, *python_options, "-m", "quiesce_tools", *arguments]
+        command = [sys.executable, *python_options, "-m", "quiesce_cli", *arguments]
         with tempfile.TemporaryFile() as log:
             process = subprocess.Popen(command, env=os.environ | variables, stdout=log, stderr=log)
             # The peak in `usage` would be at least that of this process.

@@ -39,9 +39,9 @@ from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, Reco
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Fill, Operation
+from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
 from quiesce_core.base import parent_death
 from quiesce_core.base.durable_files import remove_tree, write_durably
-from quiesce_tools.cli.child_command import QUIESCE_COMMAND
 
 SIZES = [int(size) for size in os.environ.get("RECORDS", "10000000,100000000").split(",")]
 RECORD_BYTES = 100

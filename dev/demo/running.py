@@ -17,7 +17,7 @@ from pathlib import Path
 from dev.harness.daemon import Daemon
 from quiesce.contexts import read_contexts
 
-QUIESCE = (sys.executable, "-m", "quiesce_tools")
+QUIESCE = (sys.executable, "-m", "quiesce_cli")
 
 
 class CommandFailed(Exception):

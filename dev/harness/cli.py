@@ -67,7 +67,7 @@ def quiesce(
         if Daemon.launcher and Daemon.launcher.can_start(environment):
             process = Daemon.launcher.start(arguments, environment, output, errors, given, directory)
         else:
-            command = [sys.executable, "-m", "quiesce_tools", *arguments]
+            command = [sys.executable, "-m", "quiesce_cli", *arguments]
             process = subprocess.Popen(
                 command, cwd=directory, env=environment, stdin=given, stdout=output, stderr=errors
             )

@@ -25,7 +25,7 @@ import ctypes, runpy, signal, sys
 if sys.platform == "linux":
     ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 sys.argv[0] = "quiesce"
-runpy.run_module("quiesce_tools", run_name="__main__")
+runpy.run_module("quiesce_cli", run_name="__main__")
 """
 
 

@@ -24,13 +24,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
-import quiesce_tools.cli.commands
+import quiesce_cli.terminal.commands
 from dev.harness.forked_children import fork_children_with
 from dev.harness.paths import ROOT
 from quiesce.sql.parsing.parser import parse_statement
+from quiesce_cli.__main__ import main
 from quiesce_core.daemon import child_main
 from quiesce_node.store import engine
-from quiesce_tools.__main__ import main
 
 # These act while a process starts or imports modules, so a process cannot be forked with other values.
 _ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
@@ -147,9 +147,9 @@ class Launcher(LauncherClient):
 
 
 def _import_all() -> None:
-    for module in pkgutil.walk_packages(quiesce_tools.cli.commands.__path__, "quiesce_tools.cli.commands."):
+    for module in pkgutil.walk_packages(quiesce_cli.terminal.commands.__path__, "quiesce_cli.terminal.commands."):
         importlib.import_module(module.name)
-    for name in ("quiesce_node.daemon", "quiesce_coordinator.daemon", "quiesce_tools.cli.doctor.command"):
+    for name in ("quiesce_node.daemon", "quiesce_coordinator.daemon", "quiesce_cli.terminal.doctor.command"):
         importlib.import_module(name)
     if FORK_CHILDREN_VARIABLE in os.environ:
         for name in _CHILD_MODULES:

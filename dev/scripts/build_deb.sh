@@ -20,7 +20,7 @@ mkdir -p "$home/bin" "$root/usr/lib/systemd/system" "$root/usr/share/doc/quiesce
 # A virtual environment, made by hand because this machine may have another version of Python.
 ln -s "/usr/bin/python$PYTHON" "$home/bin/python"
 printf 'home = /usr/bin\ninclude-system-site-packages = false\nversion = %s\n' "$PYTHON" >"$home/pyvenv.cfg"
-printf '#!/opt/quiesce/bin/python\nfrom quiesce_tools.__main__ import main\n\nmain()\n' >"$home/bin/quiesce"
+printf '#!/opt/quiesce/bin/python\nfrom quiesce_cli.__main__ import main\n\nmain()\n' >"$home/bin/quiesce"
 chmod +x "$home/bin/quiesce"
 into=("$bin/uv" pip install --quiet --python-version "$PYTHON" --python-platform "$(uname -m)-manylinux_2_34"
     --only-binary ":all:" --target "$home/lib/python$PYTHON/site-packages")

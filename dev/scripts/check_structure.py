@@ -18,7 +18,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 
-PACKAGES = ("quiesce_tools", "nodes", "coordinator", "quiesce_core", "quiesce")
+PACKAGES = ("quiesce_cli", "nodes", "coordinator", "quiesce_core", "quiesce")
 GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/quiesce/models.py")
 TEST_NAME_LENGTH = 80
 CONSTRUCTOR_PARAMETERS = 8

@@ -2,5 +2,5 @@
 
 Start reading in `daemon.py`, which starts and connects all parts. The packages build on each other: `raft` agrees on a
 log, `state` applies it to the `store`, and `api` is what clients call. It never imports `coordinator` or
-`quiesce_tools`.
+`quiesce_cli`.
 """

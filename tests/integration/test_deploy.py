@@ -25,15 +25,15 @@ from dev.harness.paths import program
 from quiesce.client.connections import split_addresses
 from quiesce.errors import ExitCode, Scope
 from quiesce.reasons import list_error_kinds
+from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
+from quiesce_cli.terminal.commands.cluster.node import start_node
+from quiesce_cli.terminal.main import cli
+from quiesce_cli.terminal.options import TIMEOUT_S
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
 from quiesce_coordinator.config import CoordinatorConfig, parse_coordinator_config
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_node.config import KEYS as NODE_KEYS
 from quiesce_node.config import NodeConfig, parse_node_config
-from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
-from quiesce_tools.cli.commands.cluster.node import start_node
-from quiesce_tools.cli.main import cli
-from quiesce_tools.cli.options import TIMEOUT_S
 from tests.support.deploy_files import list_known_variables, parse_arguments
 from tests.support.e2e.metrics import dashboard_queries
 from tests.support.kubernetes import MANIFESTS

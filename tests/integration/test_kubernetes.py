@@ -24,14 +24,14 @@ import quiesce
 from quiesce.errors import NoAnswer
 from quiesce.rpc.conversion import to_model
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, MemberList, NodeStatus
+from quiesce_cli.terminal.commands.backups.restore import restore_snapshot
+from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
+from quiesce_cli.terminal.commands.cluster.node import start_node
+from quiesce_cli.terminal.commands.cluster.web import run_web_server
+from quiesce_cli.terminal.main import cli
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_node.config import parse_node_config
 from quiesce_node.data_directory import IDENTITY_FILE
-from quiesce_tools.cli.commands.backups.restore import restore_snapshot
-from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
-from quiesce_tools.cli.commands.cluster.node import start_node
-from quiesce_tools.cli.commands.cluster.web import run_web_server
-from quiesce_tools.cli.main import cli
 from tests.support.deploy_files import list_known_variables, parse_arguments
 from tests.support.kubernetes import (
     CHART,

@@ -8,8 +8,8 @@ from urllib.parse import quote
 
 from hypothesis import strategies as st
 
-from quiesce_tools.web import server
-from quiesce_tools.web.status import StatusPage
+from quiesce_cli.web import server
+from quiesce_cli.web.status import StatusPage
 
 
 class HttpRequest(NamedTuple):

@@ -18,9 +18,9 @@ from hypothesis import strategies as st
 
 import quiesce.client
 import quiesce.sql
+import quiesce_cli.web
 import quiesce_core.orientdb
 import quiesce_core.records
-import quiesce_tools.web
 from dev.harness.paths import ROOT
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
@@ -124,7 +124,7 @@ def test_static_check_finds_table_use(code):
 def test_client_compares_names_and_values_with_the_tables_of_the_nodes():
     uses = [
         f"{path}:{node.lineno}"
-        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_core.records, quiesce_tools.web)
+        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_core.records, quiesce_cli.web)
         for path in Path(package.__path__[0]).rglob("*.py")
         if f"{path.parent.name}/{path.name}" not in EXEMPT_IN_CLIENT
         for node in ast.walk(parse(path))

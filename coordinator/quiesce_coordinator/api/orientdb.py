@@ -27,8 +27,8 @@ ORIENTDB_FILES_SERVICE = orientdb_pb2.DESCRIPTOR.services_by_name["OrientDbFiles
 CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
 # After SIGTERM an import rolls back its work, and gives up after 30 s.
-IMPORT = ChildProgram("import", "quiesce_tools.children.orientdb:import_file", ImportResponse, grace_s=40.0)
-EXPORT = ChildProgram("export", "quiesce_tools.children.orientdb:export_file", ExportResponse)
+IMPORT = ChildProgram("import", "quiesce_cli.children.orientdb:import_file", ImportResponse, grace_s=40.0)
+EXPORT = ChildProgram("export", "quiesce_cli.children.orientdb:export_file", ExportResponse)
 
 
 class ImportTask(msgspec.Struct, frozen=True):

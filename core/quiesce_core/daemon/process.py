@@ -75,7 +75,7 @@ def restart_process() -> NoReturn:
     The process keeps its id, so a service manager notices nothing. Call this on the main thread, because only that
     thread has the parent-death signal.
     """
-    os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_tools", *sys.argv[1:]])  # noqa: S606
+    os.execv(sys.executable, [sys.executable, "-P", "-m", "quiesce_cli", *sys.argv[1:]])  # noqa: S606
 
 
 # Seconds from the end of a daemon's work to the end of its process.

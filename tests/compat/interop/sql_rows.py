@@ -38,7 +38,7 @@ from quiesce.sql.parsing.parser import Statement
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.schema_statements import SchemaStatement
 from quiesce.sql.syntax import Delete, DeleteEdgesBetween, Select, Truncate, Update
-from quiesce_tools.cli.console.session import ConsoleSession
+from quiesce_cli.terminal.console.session import ConsoleSession
 
 # Rows, each as text; or how many records were changed.
 Outcome = list[str] | int

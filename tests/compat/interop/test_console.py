@@ -13,8 +13,8 @@ from dev.harness.paths import WORLD
 from quiesce.client import AsyncClient
 from quiesce.sql.parsing.parser import parse_statement, split_script
 from quiesce.sql.syntax import Select
+from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_core.orientdb import import_database
-from quiesce_tools.cli.console.session import ConsoleSession
 from tests.compat.interop.sql_rows import normalize_order, run_on_orientdb, run_on_quiesce
 
 STATEMENTS = Path(__file__).with_name("console_statements.sql")

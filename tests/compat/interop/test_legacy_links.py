@@ -12,8 +12,8 @@ from dev.harness.paths import EXAMPLES
 from quiesce.client import AsyncClient
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
+from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_core.orientdb import ExportOptions, ImportOptions, export_database, import_database
-from quiesce_tools.cli.console.session import ConsoleSession
 from tests.compat.interop.export_files import CASES
 from tests.compat.interop.round_trip import RoundTripRunner
 from tests.compat.interop.sql_rows import Outcome, normalize_order, run_on_orientdb, run_on_quiesce

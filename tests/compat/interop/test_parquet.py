@@ -19,7 +19,7 @@ from dev.harness.paths import EXAMPLES
 from quiesce import Client, records
 from quiesce.records import RID, Byte, Document, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short
 from quiesce.records.schema import Schema
-from quiesce_tools.cli.main import run
+from quiesce_cli.terminal.main import run
 
 IMPORTS = {
     "world": EXAMPLES / "world-3.2.49.json.gz",

@@ -13,7 +13,7 @@ import click
 
 from quiesce.errors import ExitCode
 from quiesce.reasons import list_error_kinds
-from quiesce_tools.cli.main import cli
+from quiesce_cli.terminal.main import cli
 
 RECORDED_INTERFACE = Path(__file__).with_suffix(".txt")
 

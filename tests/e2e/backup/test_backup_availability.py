@@ -377,7 +377,7 @@ def test_slow_readers_finish_on_the_drained_node(cluster: Cluster, web: Web) -> 
         channel = stack.enter_context(grpc.insecure_channel(f"127.0.0.1:{web.grpc_port}"))
         select = query_pb2.SelectRequest(database="large", statement="SELECT FROM Page")
         batches = QueryStub(channel).Select(select, metadata=((AUTHORIZATION, f"{BEARER}{web.token}"),))
-        command = [sys.executable, "-m", "quiesce_tools", "export", "large", "-", "--cluster", cluster.addresses]
+        command = [sys.executable, "-m", "quiesce_cli", "export", "large", "-", "--cluster", cluster.addresses]
         export = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
         readers: dict[str, Iterator[object]] = {
             "scan": iter(client.database("large").scan(class_name="Page")),

@@ -11,9 +11,9 @@ from dev.harness.s3_server import KEY, LOCKED_BUCKET, SECRET, running_s3
 from dev.harness.waiting import until
 from quiesce import create
 from quiesce.errors import RepositoryUnusable
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.repository import list_snapshot_objects
-from quiesce_tools.cli.main import run
 
 
 @pytest.mark.long

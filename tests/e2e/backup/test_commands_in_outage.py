@@ -31,7 +31,7 @@ def test_calls_fail_and_commands_wait(tmp_path: Path, monkeypatch: pytest.Monkey
             with proxy.interrupted(Outage.UNAVAILABLE):
                 processes = [
                     subprocess.Popen(
-                        [sys.executable, "-m", "quiesce_tools", *arguments],
+                        [sys.executable, "-m", "quiesce_cli", *arguments],
                         env=environment,
                         stdout=subprocess.PIPE,
                         stderr=subprocess.STDOUT,

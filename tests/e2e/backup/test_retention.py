@@ -145,7 +145,7 @@ def test_objects_reusable_by_paused_worker_are_not_collected(cluster: Cluster) -
     repository = open_repository(cluster.repository)
     arguments = ["backup", "--rate-limit", "60k", "--coordinator", cluster.coordinator_address]
     backup = subprocess.Popen(
-        [sys.executable, "-m", "quiesce_tools", *arguments],
+        [sys.executable, "-m", "quiesce_cli", *arguments],
         cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True,
     )  # fmt: skip
     try:

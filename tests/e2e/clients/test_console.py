@@ -36,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def command(cluster: Cluster, *arguments: str) -> list[str]:
-    return [sys.executable, "-m", "quiesce_tools", *to_console(cluster, *arguments)]
+    return [sys.executable, "-m", "quiesce_cli", *to_console(cluster, *arguments)]
 
 
 def rows(cluster: Cluster, statement: str, database: str) -> list[dict[str, object]]:

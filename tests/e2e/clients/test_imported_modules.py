@@ -9,15 +9,15 @@ from collections.abc import Iterator
 import pytest
 
 from dev.harness.cluster import Cluster, without_test_certificate
-from quiesce_tools.cli.main import run
+from quiesce_cli.terminal.main import run
 
-PRODUCT = {"quiesce", "quiesce_core", "quiesce_tools", "nodes", "coordinator"}
+PRODUCT = {"quiesce", "quiesce_core", "quiesce_cli", "nodes", "coordinator"}
 # The libraries that every command may use. What they import differs between versions, so it is not counted.
 PROGRAM = """
 import json, sys
 import click, google.protobuf.json_format, grpc, grpc_status.rpc_status, msgspec
 before = set(sys.modules)
-from quiesce_tools.cli.main import run
+from quiesce_cli.terminal.main import run
 code = run(sys.argv[1:])
 print(json.dumps(sorted(set(sys.modules) - before)))
 sys.exit(code)
@@ -52,6 +52,6 @@ def test_command_imports_only_what_it_uses(
     output = subprocess.check_output([sys.executable, "-c", PROGRAM, *arguments], env=environment, timeout=60)
     packages = [module.partition(".")[0] for module in json.loads(output.splitlines()[-1])]
     public_packages = {package for package in packages if not package.startswith("_")}
-    advice = "`python -X importtime -m quiesce_tools` shows the reason for each import"
+    advice = "`python -X importtime -m quiesce_cli` shows the reason for each import"
     assert public_packages - sys.stdlib_module_names - PRODUCT - {"click", "google", "grpc"} == libraries, advice
     assert sum(package in PRODUCT for package in packages) <= max_modules, advice

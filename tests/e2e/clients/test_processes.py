@@ -44,7 +44,7 @@ def database(cluster: Cluster) -> None:
         client.database(DATABASE).create_class("Note")
         # A watch needs the change log, which the coordinator keeps on only for continuous backup.
         policy = ("nightly", "--every", "1d", "--continuous", "7d", "--coordinator", cluster.coordinator_address)
-        subprocess.run([sys.executable, "-m", "quiesce_tools", "policies", "create", *policy], check=True)
+        subprocess.run([sys.executable, "-m", "quiesce_cli", "policies", "create", *policy], check=True)
         connect_daemon_calls(client).set_change_log(enabled=True)
 
 

@@ -18,7 +18,7 @@ from quiesce.errors import QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.record_pb2 import Operation
-from quiesce_tools.cli.console.session import ConsoleSession
+from quiesce_cli.terminal.console.session import ConsoleSession
 from tests.support.errors import raises_error
 
 CLIENTS = 8

@@ -28,7 +28,7 @@ EMOJI, DIGIT = "\U0001fae8", "\U00011f53"
 
 def run(python: str, *arguments: str | Path) -> str:
     done = subprocess.run(
-        [python, "-m", "quiesce_tools", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
+        [python, "-m", "quiesce_cli", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

@@ -21,8 +21,8 @@ from quiesce import Client, reasons
 from quiesce.client.admin import to_status_protos
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.v1.node_pb2 import NodeStatus
+from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority
-from quiesce_tools.context_file import write_contexts
 from tests.compat.upgrade.record import ARCHIVES
 
 READY_WITHIN_S = 60.0
@@ -67,7 +67,7 @@ def test_cluster_starts_and_stops_with_up_command(tmp_path: Path, up: Daemon) ->
     assert sorted(first["pids"]) == ["coordinator", "node-1", "node-2", "node-3"]
     members = list(first["members"].values())
 
-    second = subprocess.run([sys.executable, "-m", "quiesce_tools", *up.arguments], capture_output=True, check=False)
+    second = subprocess.run([sys.executable, "-m", "quiesce_cli", *up.arguments], capture_output=True, check=False)
     assert second.returncode == reasons.directory_in_use.exit_code
 
     with Client(members, timeout=20) as client:

@@ -20,7 +20,7 @@ from dev.harness.paths import ROOT
 from tests.support.pages.steps import program, with_ports
 
 pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
-PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_tools")}
+PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_cli")}
 _PROJECT_FILES = {"client/pyproject.toml", "client/LICENSE", "client/NOTICE"}
 _MATCHES_PROGRAM = """
 from quiesce import Client

@@ -58,7 +58,7 @@ def test_guide_commands_produce_importable_files(cluster: Cluster, tmp_path: Pat
 def shell(cluster: Cluster, line: str, where: Path) -> tuple[int, str, str]:
     """Run a line in bash. `quiesce` is the program of this project, with this cluster."""
     (where / "quiesce").write_text(
-        f'#!/bin/sh\nexec {sys.executable} -m quiesce_tools "$@" --cluster {cluster.addresses}\n'
+        f'#!/bin/sh\nexec {sys.executable} -m quiesce_cli "$@" --cluster {cluster.addresses}\n'
     )
     (where / "quiesce").chmod(0o755)
     paths = {**user_environment(), "PATH": f"{where}:/usr/bin:/bin", "PYTHONPATH": str(ROOT)}

@@ -26,7 +26,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
-from quiesce_tools.json_forms import to_json
+from quiesce_cli.json_forms import to_json
 from tests.support.e2e.backup import read_until
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, open_page, running_web

@@ -71,7 +71,7 @@ def paste_into_shell(page: Page, site: Production, parent: Locator, *, confirm: 
     parent.get_by_role("button", name="Copy").first.click()
     parent.get_by_role("button", name="Copied").wait_for()
     command = page.evaluate("navigator.clipboard.readText()")
-    script = f'quiesce() {{ "{sys.executable}" -m quiesce_tools "$@"; }}\n{command}{" --yes" * confirm}'
+    script = f'quiesce() {{ "{sys.executable}" -m quiesce_cli "$@"; }}\n{command}{" --yes" * confirm}'
     process = subprocess.run(
         ["sh", "-c", script], cwd=site.operator, env=site.environment, capture_output=True, text=True, check=False
     )

@@ -142,7 +142,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is reasons.cluster_alive, refused
         assert not new.exists()
-    command = [sys.executable, "-m", "quiesce_tools", "nodes", "salvage", str(old), "--data", str(new), "--yes"]
+    command = [sys.executable, "-m", "quiesce_cli", "nodes", "salvage", str(old), "--data", str(new), "--yes"]
     for pause_s in (0.6, 0.8, 1.0, 1.2):
         # SIGKILL, at different steps.
         run = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

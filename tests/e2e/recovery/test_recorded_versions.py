@@ -11,11 +11,11 @@ import pytest
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
 from quiesce import Client
+from quiesce_cli.terminal import main
 from quiesce_core.repository import open_repository
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import keys
 from quiesce_node.store.engine import RECORDS
-from quiesce_tools.cli import main
 from tests.compat.upgrade.record import ARCHIVES, back_up, read_content
 from tests.compat.upgrade.record_continuous import PASSWORD
 from tests.support.nodes import entries, restored

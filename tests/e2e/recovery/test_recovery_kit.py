@@ -11,8 +11,8 @@ import pytest
 
 from dev.harness.cluster import Cluster
 from quiesce import create
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
-from quiesce_tools.cli.main import run
 
 
 def run_ok(command: str) -> None:

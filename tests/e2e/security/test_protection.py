@@ -14,11 +14,11 @@ from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import create, reasons
 from quiesce.errors import RepositoryMissing
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 
 

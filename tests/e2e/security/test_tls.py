@@ -20,10 +20,10 @@ from quiesce import Client, create, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import QuiesceError
 from quiesce.rpc import tls
+from quiesce_cli.terminal.main import run
 from quiesce_core.base.durable_files import write_durably
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_tools.cli.main import run
 
 
 @pytest.fixture(scope="module")

@@ -15,8 +15,8 @@ from dev.harness.cluster import Cluster
 from dev.harness.standby import open_standby, read_newest_status, wait_for_standby
 from quiesce import AsyncCoordinator, reasons
 from quiesce.records.changes import format_statement_id
+from quiesce_cli.web.history import fetch_history
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from quiesce_tools.web.history import fetch_history
 from tests.support.e2e.people import DATABASE
 from tests.support.e2e.shop import Shop
 

@@ -232,7 +232,7 @@ def test_promotion_is_refused_before_the_restore_has_ended(tmp_path: Path) -> No
 
 def test_forced_promotion_warns_while_the_archive_advances(standby: Cluster) -> None:
     words = ("standby", "promote", "--force", "--coordinator", standby.coordinator_address)
-    terminal = PseudoTerminal([sys.executable, "-m", "quiesce_tools", *words])
+    terminal = PseudoTerminal([sys.executable, "-m", "quiesce_cli", *words])
     try:
         question = terminal.expect("Continue?")
         assert "Later writes may be lost" in question

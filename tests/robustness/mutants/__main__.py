@@ -32,7 +32,7 @@ _COPIED = (
     "pyproject.toml",
     "client",
     "core/quiesce_core",
-    "quiesce_tools",
+    "cli",
     "README.md",
     "tests",
 )

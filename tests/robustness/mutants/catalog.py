@@ -235,7 +235,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "parquet-part-is-never-synced",
         breaks="after a power cut, an export has its manifest and empty parts",
         kill=f"{_SYNC_AUDIT}[parquet]",
-        where="quiesce_tools.parquet.destination:_Directory.replace",
+        where="quiesce_cli.parquet.destination:_Directory.replace",
         changes={"fsync(synced)": "pass"},
     ),
     Mutant(

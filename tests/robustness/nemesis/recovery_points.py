@@ -181,7 +181,7 @@ class RecoveryPointCheck:
             str(_RESTORED_PORT),
         ]
         with log.open("ab") as output:
-            command = [sys.executable, "-m", "quiesce_tools", "restore", "--at", str(position), *options]
+            command = [sys.executable, "-m", "quiesce_cli", "restore", "--at", str(position), *options]
             await asyncio.to_thread(subprocess.run, command, stdout=output, stderr=output, timeout=600, check=True)
         addresses = [f"127.0.0.1:{_RESTORED_PORT + node}" for node in (1, 2, 3)]
         nodes = [

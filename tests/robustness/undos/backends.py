@@ -32,11 +32,11 @@ from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.record_pb2 import Operation
 from quiesce.v1.recovery_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.json_forms import to_json
 from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
-from quiesce_tools.json_forms import to_json
 from tests.robustness.deaths.recovery_crashes import list_recovery_children
 from tests.robustness.undos.model import Key, Link, Recover, Undo
 from tests.support.core.archived_site import ArchivedSite

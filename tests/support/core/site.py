@@ -19,13 +19,13 @@ from quiesce.records import RID, RawRecord
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.v1.recovery_pb2 import OnConflict, PartChanges, PartReport, PlannedRecord, RecoverRequest, RecoveryReport
+from quiesce_cli.terminal.console.database_check import check_database
 from quiesce_core.recovery import checks, worksheet, writer
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.database import recover_database
 from quiesce_core.recovery.part import recover_part
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_tools.cli.console.database_check import check_database
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.nodes import checksums

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce_tools.web.server import WebServer
+from quiesce_cli.web.server import WebServer
 
 LOGGED_IN = {"Authorization": f"Basic {base64.b64encode(b'ada:secret').decode()}"}
 

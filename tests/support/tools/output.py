@@ -18,7 +18,7 @@ from quiesce.v1.job_pb2 import Job, JobState
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
-from quiesce_tools.cli.main import cli, run
+from quiesce_cli.terminal.main import cli, run
 
 # As long as they become in practice.
 LONG_ERROR = (
@@ -94,5 +94,5 @@ def run_json(capsys: pytest.CaptureFixture[str], *arguments: str) -> tuple[int, 
 def install_probe_command(monkeypatch: pytest.MonkeyPatch, probe: click.Command) -> None:
     """Add `quiesce probe`. It is loaded in place of `health`, so it gets the options that all commands share."""
     get_command = cli.get_command
-    monkeypatch.setattr("quiesce_tools.cli.commands.cluster.health.check_health", probe)
+    monkeypatch.setattr("quiesce_cli.terminal.commands.cluster.health.check_health", probe)
     monkeypatch.setattr(cli, "get_command", lambda ctx, name: get_command(ctx, "health" if name == "probe" else name))

@@ -8,11 +8,11 @@ import pytest
 from click.testing import CliRunner
 
 from quiesce.errors import InvalidConfiguration
+from quiesce_cli.terminal.commands.cluster.coordinator import start_coordinator
 from quiesce_coordinator import daemon
 from quiesce_coordinator.config import KEYS, CoordinatorConfig, parse_coordinator_config
 from quiesce_coordinator.repositories.access import resolve_repository
 from quiesce_core.daemon.configuration import read_toml
-from quiesce_tools.cli.commands.cluster.coordinator import start_coordinator
 
 
 @pytest.mark.parametrize(

@@ -69,8 +69,8 @@ class DrillCheckReport(msgspec.Struct, frozen=True):
     result: DrillCheckResult | None = None
 
 
-DRILL_NODE = ChildProgram("drill node", "quiesce_tools.children.drill:run_drill_node", object)
-DRILL_CHECK = ChildProgram("drill check", "quiesce_tools.children.drill:check_drill_node", DrillCheckReport)
+DRILL_NODE = ChildProgram("drill node", "quiesce_cli.children.drill:run_drill_node", object)
+DRILL_CHECK = ChildProgram("drill check", "quiesce_cli.children.drill:check_drill_node", DrillCheckReport)
 
 
 class TemporaryCluster:

@@ -22,8 +22,8 @@ from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import InvalidRequest, NoAnswer
 from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
+from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority, issue_certificate
-from quiesce_tools.context_file import write_contexts
 from tests.support.client.scripted_servers import ScriptedServers
 from tests.support.errors import raises_error
 
@@ -207,7 +207,7 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
     names = {client_class.__name__ for client_class in CLIENT_CLASSES}
     without_credentials = [
         f"{path.relative_to(ROOT)}:{call.lineno}"
-        for directory in ("nodes", "coordinator", "quiesce_core", "quiesce_tools", "deploy")
+        for directory in ("nodes", "coordinator", "quiesce_core", "quiesce_cli", "deploy")
         for path in (ROOT / directory).rglob("*.py")
         if any(f"{name}(" in path.read_text() for name in names)
         for call in ast.walk(ast.parse(path.read_text()))

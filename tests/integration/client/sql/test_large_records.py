@@ -18,8 +18,8 @@ from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.reads import queries
 from quiesce.sql.transactions import StagedTransaction
 from quiesce.sql.writes import changes
-from quiesce_tools.cli.console.database_check import check_database
-from quiesce_tools.web.statements import StatementExecution, SubmittedStatement
+from quiesce_cli.terminal.console.database_check import check_database
+from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.errors import raises_error
 from tests.support.large_records import create_graph, list_changes, list_queries

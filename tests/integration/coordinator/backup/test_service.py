@@ -23,13 +23,13 @@ from quiesce.text import clock_ms
 from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
 from quiesce.v1.node_pb2 import RepositoryWait, SnapshotProgress
+from quiesce_cli.terminal.formatting import format_job
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
 from quiesce_coordinator.jobs import manager
 from quiesce_coordinator.jobs.backup.jobs import build_backup_job
 from quiesce_coordinator.jobs.feed import BACKLOG, ProgressFeed
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_core.repository import open_repository
-from quiesce_tools.cli.formatting import format_job
 from tests.support.cluster.backups import BackupCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import LeadingJobs, make_pruner, make_snapshots_service, new_repository

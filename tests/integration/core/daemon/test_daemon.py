@@ -46,7 +46,7 @@ def test_a_signal_after_the_end_does_not_replace_the_exit_code() -> None:
 
 def test_daemon_does_not_import_rich() -> None:
     # `speed_up_imports` cannot prevent it after structlog was imported.
-    imports = "import sys; from quiesce_tools.cli.commands.cluster import node, coordinator"
+    imports = "import sys; from quiesce_cli.terminal.commands.cluster import node, coordinator"
     code = f"{imports}; sys.exit('structlog' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], check=False, timeout=60).returncode == 0
 

@@ -20,6 +20,7 @@ from quiesce import reasons
 from quiesce.errors import FileUnusable, InvalidRequest, Unavailable, UnknownDatabase, suppress_errors
 from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce_cli.terminal.commands.data.export import build_export_options
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportProgress,
@@ -37,7 +38,6 @@ from quiesce_core.orientdb.json_text import to_ascii_json
 from quiesce_core.orientdb.options import ENGINES, parse_engine_version, parse_export_options
 from quiesce_core.orientdb.reader import ByteSource
 from quiesce_core.records.lossless_json import quote_json_string
-from quiesce_tools.cli.commands.data.export import build_export_options
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.sample_database import add_database

@@ -14,10 +14,10 @@ from quiesce.records import RID, LinkBag, create, update
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import PartReport, Recovery
+from quiesce_cli.json_forms import to_json
+from quiesce_cli.terminal.commands.backups.recover import describe_result
+from quiesce_cli.terminal.part_recovery import format_planned_record
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
-from quiesce_tools.cli.commands.backups.recover import describe_result
-from quiesce_tools.cli.part_recovery import format_planned_record
-from quiesce_tools.json_forms import to_json
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, limit_writes
 from tests.support.errors import raises_error

@@ -20,8 +20,8 @@ from quiesce.v1.recovery_pb2 import (
     RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_RELINK,
 )
+from quiesce_cli.terminal.console import database_check
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_tools.cli.console import database_check
 from tests.support.core.site import Site, count_links, is_bag, limit_writes
 from tests.support.sampling import EXHAUSTIVE, examples
 

@@ -16,12 +16,12 @@ from quiesce.v1.database_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
+from quiesce_cli.json_forms import to_json
+from quiesce_cli.terminal.commands.backups.recover import describe_plan
+from quiesce_cli.terminal.main import run
 from quiesce_core.recovery import undo, worksheet
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.part import recover_part
-from quiesce_tools.cli.commands.backups.recover import describe_plan
-from quiesce_tools.cli.main import run
-from quiesce_tools.json_forms import to_json
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, ADA_KNOWS_BOB, BOB, CY, NAME, RecordingAttempt, count_links, limit_writes
 from tests.support.errors import raises_error

@@ -18,6 +18,7 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryUnusable, UnsupportedAddress
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
+from quiesce_cli.terminal.main import run
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository import repository as repository_module
@@ -36,7 +37,6 @@ from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_node.offline.restore import restore_node
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object

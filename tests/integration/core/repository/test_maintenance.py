@@ -9,6 +9,7 @@ import pytest
 
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownDatabase
 from quiesce.v1.record_pb2 import ScanResponse
+from quiesce_cli.terminal.main import run
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.records.scans import PointExportClient
 from quiesce_core.repository import Repository, open_repository
@@ -20,7 +21,6 @@ from quiesce_core.repository.upkeep.copying import copy_snapshot
 from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.summary import measure_stored_bytes
-from quiesce_tools.cli.main import run
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS

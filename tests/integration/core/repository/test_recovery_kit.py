@@ -14,6 +14,7 @@ from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryUnusable
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_cli.terminal.main import run
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
 from quiesce_coordinator.health.rules import find_conditions
 from quiesce_coordinator.health.state import HealthState
@@ -28,7 +29,6 @@ from quiesce_core.repository.upkeep.recovery_kit import (
     write_authority,
 )
 from quiesce_core.server.certificates import issue_certificate
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot

@@ -11,6 +11,7 @@ from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
+from quiesce_cli.terminal.main import run
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, markers, open_repository
 from quiesce_core.repository.keys.keys import create_repository
@@ -21,7 +22,6 @@ from quiesce_core.repository.upkeep.damage import RepairReport, repair_repositor
 from quiesce_core.repository.upkeep.garbage import collect_garbage
 from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object

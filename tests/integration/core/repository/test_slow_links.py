@@ -265,7 +265,7 @@ def test_slow_link_gets_fewer_uploads_at_a_time(
 
 def test_command_says_what_it_waits_for_and_ends_on_ctrl_c(address: str, proxy: Proxy) -> None:
     open_repository(address, create=True)
-    command = [sys.executable, "-m", "quiesce_tools", "snapshots", "--repository", address]
+    command = [sys.executable, "-m", "quiesce_cli", "snapshots", "--repository", address]
     with (
         proxy.failing(Fault.UNAVAILABLE, "GET", "snapshots"),
         subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process,

@@ -11,12 +11,12 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import RepositoryUnusable, is_error
 from quiesce.text import DAY_MS
+from quiesce_cli.terminal.main import run
 from quiesce_core.base.event_log import DEBUG_VARIABLE
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import has_snapshot, remove_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_tools.cli.main import run
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")

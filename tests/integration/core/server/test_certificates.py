@@ -14,6 +14,7 @@ from quiesce.client import AsyncClient
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import FileUnusable, InvalidRequest, Unavailable
 from quiesce.rpc import tls
+from quiesce_cli.terminal.main import run
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.certificates import (
     add_authority,
@@ -26,7 +27,6 @@ from quiesce_core.server.certificates import (
 from quiesce_core.server.daemon_certificate import DaemonCertificate
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.tls import check_own_certificate, diagnose_own_certificate
-from quiesce_tools.cli.main import run
 from tests.support.authorities import change_authority_end
 
 

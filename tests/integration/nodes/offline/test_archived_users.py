@@ -15,6 +15,7 @@ from dev.harness.archives import read_plain_text, read_timeline, write_archive
 from quiesce.errors import DamagedObject
 from quiesce.text import format_exact_time, format_time
 from quiesce.v1.peer_pb2 import Account
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
@@ -25,7 +26,6 @@ from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
 from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_node.offline.restore import restore_node
-from quiesce_tools.cli.main import run
 from tests.support.nodes.accounts import (
     HASHES,
     KEY,

@@ -146,7 +146,7 @@ def test_missing_files_are_found(node: Path, lost: str) -> None:
 
 
 def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    from quiesce_tools.cli.commands.cluster.check import check_node
+    from quiesce_cli.terminal.commands.cluster.check import check_node
 
     assert check_node.main([str(node)], standalone_mode=False, obj=_output("json")) == 0
     facts = json.loads(capsys.readouterr().out.splitlines()[-1])
@@ -173,7 +173,7 @@ def test_check_command(node: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def _output(form: str = "text") -> object:
-    from quiesce_tools.cli.output import Output
+    from quiesce_cli.terminal.output import Output
 
     return Output(output_format=form)
 

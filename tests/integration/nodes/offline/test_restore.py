@@ -28,6 +28,9 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
+from quiesce_cli.terminal.commands.backups.restore import restore_snapshot
+from quiesce_cli.terminal.main import cli, run
+from quiesce_cli.terminal.output import Output
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
@@ -37,9 +40,6 @@ from quiesce_node.offline.cluster_layout import build_layout, read_layout
 from quiesce_node.offline.restore import SnapshotLoad, restore_cluster, restore_node
 from quiesce_node.store import Store, restore_workers
 from quiesce_node.worker.walk import compute_store_content_id
-from quiesce_tools.cli.commands.backups.restore import restore_snapshot
-from quiesce_tools.cli.main import cli, run
-from quiesce_tools.cli.output import Output
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import scan_cluster
 from tests.support.nodes.snapshots import (
@@ -356,7 +356,7 @@ def test_restore_command_refuses_invalid_usage(
     arguments: list[str],
     error: ErrorKind | type[click.UsageError],
 ) -> None:
-    monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
     with pytest.raises((QuiesceError, click.UsageError)) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
@@ -477,7 +477,7 @@ def test_restore_without_response_names_the_certificates(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
-    monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     assert (
         run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"])
         == Unavailable.exit_code

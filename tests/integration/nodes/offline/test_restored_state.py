@@ -14,6 +14,7 @@ from quiesce import reasons
 from quiesce.errors import ExitCode, InvalidRequest
 from quiesce.v1 import database_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
@@ -23,7 +24,6 @@ from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, RECORDS
 from quiesce_node.worker.walk import TallyMismatch
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.directories import list_open_files

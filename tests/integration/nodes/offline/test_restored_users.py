@@ -13,6 +13,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
 from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce_cli.terminal.main import run
 from quiesce_coordinator.jobs.restore import plan_restore
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import generate_key, rotate_keys
@@ -25,7 +26,6 @@ from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusa
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.offline.salvage import read_survivor, salvage_node
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.accounts import (
     HASHES,

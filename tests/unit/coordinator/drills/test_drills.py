@@ -20,6 +20,7 @@ from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.policy_pb2 import GetPolicyRequest
+from quiesce_cli.terminal.commands.backups.drills import get_outcome_name
 from quiesce_coordinator.api.jobs import DrillsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
@@ -33,7 +34,6 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.storage import format_manifest_name
 from quiesce_core.repository.upkeep.summary import read_verified_times
 from quiesce_core.server.access import CALLER, Caller
-from quiesce_tools.cli.commands.backups.drills import get_outcome_name
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot

@@ -8,6 +8,7 @@ import pytest
 
 from quiesce.errors import InvalidConfiguration, InvalidRequest, UnsupportedAddress
 from quiesce.v1.node_pb2 import Member, RestoreNodeRequest
+from quiesce_cli.terminal.main import run
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_core.base.paths import (
     parse_repository_address,
@@ -18,7 +19,6 @@ from quiesce_core.base.paths import (
 from quiesce_core.repository import open_repository
 from quiesce_node.config import parse_node_config
 from quiesce_node.restore_mode import parse_restore_identity
-from quiesce_tools.cli.main import run
 
 ELSEWHERE = [
     "s3://bucket/x", "S3://bucket/x", "s3:/bucket/x", "s3:bucket/x", "gs://bucket", "https://host/x", "sftp:u@host:/x",

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from quiesce_cli.terminal.main import run
 from quiesce_core.orientdb import ImportOptions, import_database
-from quiesce_tools.cli.main import run
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import build_record_json, write_export
 

@@ -15,6 +15,7 @@ from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, InvalidSc
 from quiesce.records import Byte, Document, decode_document, encode_document
 from quiesce.v1.database_pb2 import RecordCluster
 from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce_cli.terminal.main import run
 from quiesce_core._native import cut_records
 from quiesce_core.orientdb import (
     ExportOptions,
@@ -31,7 +32,6 @@ from quiesce_core.orientdb.imports import check as import_check
 from quiesce_core.orientdb.json_text import mask_unsafe_byte_fields, unmask_unsafe_byte_fields
 from quiesce_core.orientdb.record_text import parse_record
 from quiesce_core.records import loader
-from quiesce_tools.cli.main import run
 from tests.support.client.strategies import documents, typed
 from tests.support.cluster import InProcessCluster
 from tests.support.core.export_builder import SCHEMA, build_record_json, write_export

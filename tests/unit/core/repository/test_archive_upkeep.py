@@ -17,6 +17,7 @@ from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS, clock_ms, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
@@ -28,7 +29,6 @@ from quiesce_core.repository.upkeep import archive_upkeep
 from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
 from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")

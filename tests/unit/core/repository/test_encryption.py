@@ -16,13 +16,13 @@ from hypothesis import strategies as st
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest, RepositoryUnusable, UnknownSnapshot, suppress_errors
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import DirectoryStore, Repository, open_repository
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.upkeep.damage import report_damage
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot

@@ -12,6 +12,7 @@ from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, 
 from quiesce import reasons
 from quiesce.records.changes import END_OF_ENTRY, ChangePosition
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
@@ -19,7 +20,6 @@ from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_tar
 from quiesce_core.snapshot.containers import seal_json
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.promise("P17")

@@ -21,11 +21,11 @@ from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import parse_statement_target, parse_target
 from quiesce.text import clock_ms, format_exact_time, format_rfc3339
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.snapshots.targets import resolve_target
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, body, create, new_class, new_database, update, write
 from tests.support.repository.archived import START_MS, ArchivedReplica

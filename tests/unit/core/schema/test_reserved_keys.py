@@ -21,6 +21,8 @@ from quiesce.records import RID, RawRecord, decode_document
 from quiesce.sql.rows import RecordRow
 from quiesce.v1 import record_pb2
 from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
+from quiesce_cli.web.record_json import row_to_json
+from quiesce_cli.web.requests import encode_json
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
 from quiesce_core.orientdb import ExportReport, ImportOptions, export_database, import_database
 from quiesce_core.orientdb.imports import plan as import_plan
@@ -28,8 +30,6 @@ from quiesce_core.orientdb.options import ExportOptions, parse_engine_version
 from quiesce_core.records import loader
 from quiesce_core.schema.bodies import MAX_NESTING, validate_and_read_class, validate_strictly_and_read_class
 from quiesce_node.offline.check import measure_extent
-from quiesce_tools.web.record_json import row_to_json
-from quiesce_tools.web.requests import encode_json
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.database import SqlDatabase
 from tests.support.core import export_builder

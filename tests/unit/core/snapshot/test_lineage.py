@@ -10,9 +10,9 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import UnknownSnapshot
+from quiesce_cli.terminal.main import cli
 from quiesce_core.snapshot.lineage import Lineage, find_latest_snapshot
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Manifest
-from quiesce_tools.cli.main import cli
 from tests.support.errors import raises_error
 from tests.support.repository.manifests import (
     FIRST_LINEAGE,

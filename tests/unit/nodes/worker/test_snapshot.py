@@ -14,6 +14,7 @@ from dev.harness.reference_segments import PAGE_POSITIONS
 from quiesce import reasons
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce_cli.terminal.main import run
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.removal import remove_snapshot
@@ -26,7 +27,6 @@ from quiesce_node.worker.reuse import SPARSE_FRACTION, find_reusable_content
 from quiesce_node.worker.snapshot import SegmentPipeline, SnapshotBuilder, SnapshotRequest
 from quiesce_node.worker.uploads import PackUploader
 from quiesce_node.worker.walk import SnapshotCounts
-from quiesce_tools.cli.main import run
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import (
     RECORD_CHANGES,

@@ -1,0 +1,52 @@
+"""The `quiesce` command, also as `python -m quiesce_cli`."""
+
+import atexit
+import os
+import sys
+
+
+def _exit_without_finalization(code: int) -> None:
+    """Flush the output, and end the process before Python frees the state of its threads.
+
+    A daemon thread that wakes up during the finalization can use its freed state (python/cpython#110052 and #124878).
+    The client library stops its own threads. But commands and daemons have others that cannot be joined, such as those
+    that wait for a bucket. A command that has succeeded would then end with SIGSEGV.
+    """
+    try:
+        for stream in (sys.stdout, sys.stderr):
+            if stream is not None and not stream.closed:
+                stream.flush()
+    except OSError:
+        # The finalization flushes again, reports the lost output, and exits with 120.
+        return
+    os._exit(code)
+
+
+def main() -> None:
+    """Run the command with the arguments of this process, and exit with its exit code."""
+    # The daemons fork only to exec. Without this setting gRPC waits at each fork until its own threads are idle. This
+    # can block the whole daemon for a minute (grpc/grpc#31885; doc/fork_support.md).
+    os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+    # Otherwise gRPC prints informational messages, such as "Got goaway", between our output.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    code: int | None = None
+
+    # The first handler runs last: after Python has joined the other threads, and removed temporary directories.
+    @atexit.register
+    def end_process() -> None:
+        # After an exception, Python chooses the exit code.
+        if code is not None:
+            _exit_without_finalization(code)
+
+    try:
+        # Imported here: the import takes a third of a second, and Ctrl-C during it must not print a traceback.
+        from quiesce_cli.terminal.main import run
+
+        code = run()
+    except KeyboardInterrupt:
+        code = 130
+    sys.exit(code)
+
+
+if __name__ == "__main__":
+    main()

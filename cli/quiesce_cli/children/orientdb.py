@@ -1,0 +1,73 @@
+"""An import or an export for the caller of a coordinator. The reports are the responses of the call."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Any
+
+import msgspec
+
+from quiesce.errors import QuiesceError
+from quiesce.v1.orientdb_pb2 import ExportResponse, FileNotice, FileProgress, ImportResponse
+from quiesce_cli.json_forms import to_json
+from quiesce_cli.terminal.commands.data.export import export_with_defaults
+from quiesce_cli.terminal.commands.data.import_ import import_in_process, import_options_from_message
+from quiesce_cli.terminal.output import JsonProgress, Output, ProgressDisplay
+from quiesce_coordinator.api.orientdb import CHUNK_BYTES, ExportTask, ImportTask
+from quiesce_core.daemon.child_protocol import Parent
+
+
+def import_file(task: ImportTask, parent: Parent[ImportResponse]) -> None:
+    """Import the received file. SIGTERM removes an unfinished import."""
+    header, output = task.header, _ResponseOutput(parent, ImportResponse)
+    with _rename_file_in_errors(header.file_name or "the file"):
+        options = import_options_from_message(header.settings)
+        import_in_process(task.cluster, task.file, header.database, options, output)
+
+
+def export_file(task: ExportTask, parent: Parent[ExportResponse]) -> None:
+    """Export a database to a file."""
+    request, output = task.request, _ResponseOutput(parent, ExportResponse)
+    with _rename_file_in_errors(request.database):
+        export_with_defaults(output, task.cluster, request.database, task.file, gzip=not request.plain)
+
+
+@contextmanager
+def _rename_file_in_errors(name: str) -> Iterator[None]:
+    """The path in the spool means nothing to the caller."""
+    try:
+        yield
+    except QuiesceError as error:
+        if "file" in error.fields:
+            error.fields["file"] = name
+        raise
+
+
+class _ResponseOutput(Output):
+    """Reports what the command would print as JSON."""
+
+    def __init__(self, parent: Parent[Any], response_type: type[ImportResponse | ExportResponse]) -> None:
+        super().__init__(output_format="json")
+        self._parent = parent
+        self._response_type = response_type
+
+    def print_message(self, text: str, **details: object) -> None:
+        self._parent.report(
+            self._response_type(message=FileNotice(text=text, facts=msgspec.json.encode(to_json(details))))
+        )
+
+    def print_result(self, result: object, text: str, /, **extra: object) -> None:  # noqa: ARG002
+        # The result lists the records that an import has skipped, so it may not fit into one message.
+        report = msgspec.json.encode(to_json(result) | extra)
+        for offset in range(0, len(report), CHUNK_BYTES):
+            self._parent.report(self._response_type(report=report[offset : offset + CHUNK_BYTES]))
+
+    @contextmanager
+    def show_progress(self, title: str, *, total: int | None = None, unit: str = "") -> Iterator[ProgressDisplay]:
+        def report_progress(fields: Mapping[str, Any]) -> None:
+            progress = FileProgress(title=title, done=fields["done"], total=fields["total"], unit=unit)
+            self._parent.report(self._response_type(progress=progress))
+
+        with JsonProgress(title, total, unit, self._clock, report_progress) as display:
+            yield display

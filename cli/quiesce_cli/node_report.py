@@ -1,0 +1,45 @@
+"""The state of each node, as `quiesce nodes` and the status page show it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from quiesce import reasons
+from quiesce.errors import QuiesceError, is_error
+from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, Member, NodeStatus
+from quiesce_cli.json_forms import format_enum
+
+
+@dataclass(slots=True)
+class NodeReport:
+    """A member of the cluster, with its `status`, or with the `error` if it does not answer."""
+
+    node_id: int
+    address: str
+    role: str = "?"
+    serving: str = "unreachable"
+    # The number of committed log entries that it has not applied.
+    lag: int | None = None
+    status: NodeStatus | None = None
+    error: str | None = None
+
+
+def build_node_reports(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> list[NodeReport]:
+    """Return a report for each member."""
+    commit_index = max((status.commit_index for _, status in statuses if isinstance(status, NodeStatus)), default=0)
+
+    def build_report(member: Member, status: NodeStatus | QuiesceError) -> NodeReport:
+        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+            return NodeReport(member.node_id, member.address, serving="repairing", error=status.message())
+        if isinstance(status, QuiesceError):
+            return NodeReport(member.node_id, member.address, error=status.message())
+        role = "learner" if member.learner else format_enum(status, "role")
+        if status.serving == SERVING_STATE_AWAITING_RESTORE:
+            # It has no log yet, and the log of a restored cluster begins a billion entries after its snapshot.
+            return NodeReport(member.node_id, member.address, role, format_enum(status, "serving"), status=status)
+        # The nodes answer one after another, so a later answer may be ahead of `commit_index`.
+        lag = max(commit_index - status.applied_index, 0)
+        return NodeReport(member.node_id, member.address, role, format_enum(status, "serving"), lag, status)
+
+    return [build_report(member, status) for member, status in statuses]

@@ -1,0 +1,67 @@
+"""The clients of a command. They have its credentials, and are closed when it ends."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+import click
+
+from quiesce.client import Client, Coordinator
+from quiesce.client.coordinator.calls import FAILOVER_S
+from quiesce.errors import Unavailable
+from quiesce_cli.terminal.options import TIMEOUT_S, find_credentials
+from quiesce_cli.terminal.output import Output
+from quiesce_core.base.store_timeouts import get_store_timeouts
+
+Result = TypeVar("Result")
+_CONNECT_PAUSE_S = 0.5
+
+
+def connect_cluster(addresses: str, timeout_s: float = TIMEOUT_S) -> Client:
+    """Return a new client of the nodes. It never moves, so all steps of a command reach the same cluster."""
+    client = Client(addresses, timeout=timeout_s, follow_primary=False, **find_credentials(addresses))
+    return click.get_current_context().with_resource(client)
+
+
+def connect_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
+    """Return the client of the coordinators. All steps of a command share it, so the leader is searched only once."""
+    ctx = click.get_current_context().find_root()
+    clients: dict[tuple[str, float | None], Coordinator] = ctx.meta.setdefault("quiesce.coordinators", {})
+    if (addresses, timeout_s) not in clients:
+        clients[addresses, timeout_s] = ctx.with_resource(create_coordinator(addresses, timeout_s))
+    return clients[addresses, timeout_s]
+
+
+def create_coordinator(addresses: str, timeout_s: float | None = None) -> Coordinator:
+    """Return a new client. Its calls wait for a repository as long as a command that opens the repository itself."""
+    repository_wait_s = get_store_timeouts().outage_s
+    return Coordinator(addresses, timeout=timeout_s, repository_wait=repository_wait_s, **find_credentials(addresses))
+
+
+class DaemonStartWait:
+    """Repeats calls to daemons that do not listen yet. All calls share one time limit."""
+
+    def __init__(self, output: Output, wait_ms: int) -> None:
+        self._output = output
+        self._deadline_s = time.monotonic() + wait_ms / 1000
+
+    def call(self, request: Callable[[], Result]) -> Result:
+        """Return the result of a request. Raises its errors, but a failure to connect only after the time limit."""
+        is_reported = False
+        while True:
+            try:
+                return request()
+            except Unavailable as error:
+                if not error.never_sent or time.monotonic() >= self._deadline_s:
+                    raise
+                if not is_reported:
+                    self._output.print_message(f"Waiting for {error.fields['addresses']}: {error.fields['detail']}.")
+                is_reported = True
+            time.sleep(_CONNECT_PAUSE_S)
+
+
+def wait_for_coordinator(output: Output, request: Callable[[], Result]) -> Result:
+    """Return the result of a request. Wait for a restart of the only coordinator as long as for a takeover."""
+    return DaemonStartWait(output, int(FAILOVER_S * 1000)).call(request)

@@ -1,0 +1,149 @@
+"""quiesce snapshots diff."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+from typing import Any
+
+import click
+
+from quiesce import reasons
+from quiesce.client import Client
+from quiesce.errors import UnknownDatabase
+from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.point_queries import PointView
+from quiesce.text import escape_to_single_line, format_amount
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
+from quiesce_cli.terminal.options import (
+    LONG_TIMEOUT_S,
+    cluster_option,
+    find_credentials,
+    names_option,
+    resolve_addresses,
+)
+from quiesce_cli.terminal.output import Column, Output, pass_output, truncate_cell
+from quiesce_cli.terminal.source.options import add_point_options, add_source_options
+from quiesce_cli.terminal.source.point import Source, print_point
+from quiesce_cli.terminal.source.routes import open_point
+from quiesce_core.records.differences import Difference
+from quiesce_core.recovery.diff import ChangeKind, DatabaseDiff, RecordDifference, classify_difference, field_to_json
+
+_SIGNS: dict[ChangeKind, str] = {"added": "+", "removed": "-", "changed": "~"}
+_MAX_VALUE_WIDTH = 80
+
+
+@click.command(name="diff")
+@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@click.argument("other", required=False, shell_complete=complete_snapshots)
+@click.option(
+    "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database to compare."
+)
+@names_option("--class", "classes", help="Only this class and its sub-classes. Repeatable.")
+@click.option("--records", is_flag=True, help="List each record that differs.")
+@click.option("--fields", is_flag=True, help="List each record that differs, with its fields.")
+@add_point_options
+@add_source_options
+@cluster_option
+@pass_output
+def run_diff(
+    output: Output,
+    snapshot: str | None,
+    other: str | None,
+    targets: list[RecoveryTarget],
+    database: str,
+    classes: tuple[str, ...],
+    records: bool,
+    fields: bool,
+    source: Source,
+    cluster: str | None,
+) -> None:
+    """Show what has changed since a snapshot or a time.
+
+    $ quiesce snapshots diff latest --database shop
+
+    SNAPSHOT is an id, `latest`, or a file. It is compared with the snapshot OTHER, or else with the database as it is
+    now. Records are paired by id. A record that differs only in its version is equal.
+
+    --at and --before stand for SNAPSHOT, or else for OTHER.
+
+    The exit code is 0 if nothing differs, and 11 otherwise.
+    """
+    sides = [source.select(name) for name in (snapshot, other) if name is not None]
+    sides += (source.select(None, target) for target in targets)
+    if not 1 <= len(sides) <= 2:
+        raise click.UsageError("Give one or two states to compare: SNAPSHOT, --at or --before.")
+    with ExitStack() as stack:
+        before = stack.enter_context(open_point(sides[0], database))
+        print_point(output, before.point)
+        if len(sides) == 2:
+            after = stack.enter_context(open_point(before.exact_source if sides[0] == sides[1] else sides[1], database))
+            print_point(output, after.point)
+            diff = DatabaseDiff(PointView(before.database), PointView(after.database), classes)
+            after_text, after_json = str(after), after.identify()
+        else:
+            # With the address of a repository, the option has not looked for a cluster.
+            cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")
+            client = stack.enter_context(
+                Client(cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster))
+            )
+            view = _open_live_view(stack, client, database)
+            diff = DatabaseDiff(PointView(before.database), view, classes)
+            after_text = "now"
+            after_json = {"snapshot": None, "cluster_id": client.cluster_id or "", "exists": view is not None}
+        output.print_message(f"Database `{database}`, from {before} to {after_text}.")
+        if not after_json.get("exists", True):
+            output.print_message(f"The cluster has no database `{database}` now.")
+        elif not diff.is_same_database or before.snapshot.cluster_id != after_json["cluster_id"]:
+            output.print_message(
+                "Note: the database was replaced, or is in another cluster. Equal ids may name unrelated records."
+            )
+        for difference in diff.iter_records():
+            if records or fields:
+                _print_record(output, difference, with_fields=fields)
+    _print_summary(output, diff, {"database": database, "before": before.identify(), "after": after_json})
+    if diff.total:
+        raise reasons.databases_differ(database=database, count=diff.total)
+
+
+def _open_live_view(stack: ExitStack, client: Client, database: str) -> DatabaseView | None:
+    try:
+        return stack.enter_context(client.raw.open_view(database))
+    except UnknownDatabase:
+        return None
+
+
+def _print_record(output: Output, difference: RecordDifference, *, with_fields: bool) -> None:
+    fields = difference.list_fields() if with_fields else []
+    if output.structured:
+        json_form = {"change": difference.change, "rid": str(difference.rid), "class": difference.class_name}
+        details = {"fields": list(map(field_to_json, fields))} if with_fields else {}
+        output.print_document({"type": "record", **json_form, **details})
+        return
+    lines = [f"{_SIGNS[difference.change]} {difference.rid} {difference.class_name}"]
+    lines += (f"    {_format_field(output, field, both_sides=difference.change == 'changed')}" for field in fields)
+    output.print_text("\n".join(map(escape_to_single_line, lines)))
+
+
+def _format_field(output: Output, field: Difference, *, both_sides: bool = True) -> str:
+    texts = [text or "(nothing)" for text in (field.left, field.right) if both_sides or text is not None]
+    if output.output_format != "wide":
+        texts = [truncate_cell(text, _MAX_VALUE_WIDTH, "…") for text in texts]
+    return f"{field.path}: {' -> '.join(texts)}"
+
+
+def _print_summary(output: Output, diff: DatabaseDiff, sides: dict[str, Any]) -> None:
+    json_form = diff.summarize()
+    if output.structured:
+        output.print_result(sides | json_form, "")
+        return
+    for difference in diff.schema:
+        line = f"{_SIGNS[classify_difference(difference)]} {difference.kind} {difference.name}"
+        output.print_text(
+            escape_to_single_line(f"{line}: {_format_field(output, difference)}" if difference.path else line)
+        )
+    if rows := [row for row in diff.counts.values() if row.differences or output.output_format == "wide"]:
+        counts: list[Column[Any]] = [Column(name, right=True) for name in ("before", "after", *_SIGNS)]
+        output.print_rows(rows, [Column("class", "name"), *counts], {})
+    summary = ", ".join(f"{json_form[name]:,} {name}" for name in (*_SIGNS, "unchanged"))
+    output.print_text(f"Records: {summary}. Schema: {format_amount(len(diff.schema), 'changes')}.")

@@ -1,0 +1,91 @@
+"""quiesce history: the statements that have changed a database, and the versions of a record."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import click
+
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.records.recovery_target import parse_time_ms
+from quiesce.text import clock_ms, format_time, parse_duration_ms
+from quiesce.v1.history_pb2 import RecordVersion, StatementSummary
+from quiesce_cli.json_forms import format_enum
+from quiesce_cli.terminal.completion import complete_databases
+from quiesce_cli.terminal.options import COUNT, ParsedValue, add_source_cluster_option
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.part_recovery import RECORD_ID, format_field_changes
+from quiesce_cli.terminal.source.options import add_source_options
+from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.source.routes import open_route
+
+
+def _parse_past_time_ms(text: str) -> int:
+    """Return a time as `--at` reads it, or a duration until now, in Unix milliseconds."""
+    with contextlib.suppress(ValueError):
+        return max(clock_ms() - parse_duration_ms(text), 1)
+    return parse_time_ms(text)
+
+
+PAST_TIME = ParsedValue("time", _parse_past_time_ms)
+
+
+@click.command(name="history")
+@click.option("--database", required=True, shell_complete=complete_databases, metavar="NAME", help="The database.")
+@click.option("--since", "since_ms", type=PAST_TIME, help='Only from this time on, like 09:30 or "2 hours ago".')
+@click.option("--until", "until_ms", type=PAST_TIME, help="Only up to this time.")
+@click.option("--user", metavar="NAME", help="Only what this user has written.")
+@click.option("--class", "class_name", metavar="NAME", help="Only statements that changed this class.")
+@click.option("--min-records", type=COUNT, metavar="N", help="Only statements that changed so many records.")
+@click.option("--record", type=RECORD_ID, help="Show the versions of this record, like '#12:5'.")
+@click.option("--limit", type=click.IntRange(1), default=20, metavar="N", help="The newest so many.  [default: 20]")
+@add_source_options
+@add_source_cluster_option
+@pass_output
+def show_history(output: Output, /, source: Source, **options: Any) -> None:
+    """List the statements that have changed a database, the newest last.
+
+    $ quiesce history --database shop --since 09:45 --min-records 100
+
+    It needs continuous backup. `quiesce undo` and `--before` take the id of a statement.
+    """
+    filters = {name: value for name, value in options.items() if value is not None}
+    history = open_route(source).read_history(**filters)
+    for warning in history.warnings:
+        output.print_message(f"Warning: {warning}")
+    if history.more:
+        kind = "versions" if history.versions else "statements"
+        output.print_message(f"There are earlier {kind}. Use --until, other filters, or --limit.")
+    history.versions.reverse()
+    history.statements.reverse()
+    if "record" in filters:
+        output.print_rows(history.versions, _VERSION_COLUMNS, history)
+    else:
+        output.print_rows(history.statements, _STATEMENT_COLUMNS, history)
+
+
+def _describe_version(version: RecordVersion) -> str:
+    fields = ", ".join(format_field_changes(version, is_whole=version.event != RecordVersion.EVENT_UPDATED))
+    if version.event == RecordVersion.EVENT_UPDATED:
+        return fields or "written with the same values"
+    event = "in snapshot" if version.event == RecordVersion.EVENT_FOUND else format_enum(version, "event")
+    return f"{event} with {fields}" if fields else event
+
+
+_STATEMENT_COLUMNS: list[Column[StatementSummary]] = [
+    Column("statement", "id", format_statement_id),
+    Column("time", "first_ms", format_time),
+    Column("position", "first", ChangePosition.from_message, wide=True),
+    Column("user"),
+    *(Column(name, right=True, wide=True) for name in ("created", "updated", "deleted")),
+    Column("change", "description"),
+]
+_VERSION_COLUMNS: list[Column[RecordVersion]] = [
+    Column("version", lambda version: version.version or None, str, right=True),
+    Column("time", "time_ms", format_time),
+    Column("position", format=ChangePosition.from_message, wide=True),
+    Column("statement", lambda version: version.statement_id or None, format_statement_id),
+    Column("user"),
+    Column("change", _describe_version),
+]

@@ -1,0 +1,295 @@
+"""quiesce recover, which brings data of a snapshot into the running cluster, and how recoveries are shown."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+import click
+
+from quiesce import reasons
+from quiesce.errors import NotApplied, Unavailable, is_error
+from quiesce.records.changes import format_statement_ids
+from quiesce.records.recovery_target import format_point
+from quiesce.rpc.conversion import stream_protos
+from quiesce.text import format_amount, format_time
+from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
+from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.json_forms import format_enum, to_json
+from quiesce_cli.terminal.clients import create_coordinator, wait_for_coordinator
+from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
+from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_properties
+from quiesce_cli.terminal.options import (
+    MutatingCommand,
+    add_yes_option,
+    coordinator_option,
+    coordinator_repository_option,
+)
+from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
+from quiesce_cli.terminal.part_recovery import (
+    NOT_ATOMIC,
+    add_part_options,
+    changes_anything,
+    describe_part,
+    format_planned_record,
+    format_selection,
+    format_source,
+    parse_part_options,
+)
+from quiesce_cli.terminal.source.files import find_passphrase
+from quiesce_cli.terminal.source.options import add_point_options, pass_source
+from quiesce_cli.terminal.source.point import Source, print_point
+
+# The changes of a part that are shown before the question.
+_PREVIEWED_CHANGES = 10
+_NOT_SHOWN = "The records are not shown, because that needs the right `read`."
+
+
+@click.command(name="recover", cls=MutatingCommand)
+@click.argument("snapshot", required=False, shell_complete=complete_snapshots)
+@click.option(
+    "--database", required=True, shell_complete=complete_databases, metavar="NAME", help="Database in the snapshot."
+)
+@click.option("--as", "target_database", metavar="NAME", help="Its name in the cluster (default: the same).")
+@click.option("--replace", is_flag=True, help="Take the name of a database, which is kept.")
+@add_point_options
+@add_part_options
+@coordinator_repository_option
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--detach", is_flag=True, help="Do not wait for the end.")
+@add_yes_option
+@coordinator_option
+@pass_source
+@pass_output
+def recover_snapshot(
+    output: Output, /, snapshot: str | None, targets: list[RecoveryTarget], source: Source, **options: Any
+) -> None:
+    """Bring a database of a snapshot, or a part of one, into the running cluster.
+
+    $ quiesce recover latest --database shop --as shop_yesterday
+
+    SNAPSHOT is an id, `latest`, or a file. A whole database appears at once and complete. The records of a part get
+    their old ids back, and none is deleted. The recovery is a job: it continues after Ctrl-C.
+    """
+    # An unset variable of the shell must not select the newest snapshot, or replace the database that is the source.
+    if "" in (snapshot, options["target_database"]):
+        raise click.UsageError("SNAPSHOT and the name after --as must not be empty.")
+    options["target_database"] = options["target_database"] or ""
+    source = source.select(snapshot, *targets)
+    run_recovery(output, source, source.file, **parse_part_options(**options))
+
+
+def run_recovery(
+    output: Output, source: Source, file: Path | None, *, dry_run: bool = False, detach: bool = False, **options: Any
+) -> None:
+    """Make a dry run, ask the user, and recover from `file`, or else from the snapshot of `source`.
+
+    `options` are those of `recoveries.run`.
+    """
+    options |= {"repository": source.repository, "source_cluster": source.source_cluster}
+    # It has its own client, because the shared one would keep the upload until the console ends.
+    with create_coordinator(source.coordinator) as coordinator:
+        if file is not None:
+            # The coordinator keeps the file while this stream is open: until the client is closed.
+            responses = coordinator.recoveries.upload(file, passphrase=_check_file(file, source.passphrase_file))
+            options["upload_id"] = _follow_upload(output, stream_protos(responses), file.stat().st_size)
+        run = coordinator.recoveries.run
+
+        def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
+            snapshot_id = "" if file else source.snapshot
+            job = run(snapshot_id, at=source.target, dry_run=True, change_limit=change_limit, **options)
+            return stream_protos(job.watch())
+
+        def start_recovery(plan: Job) -> Iterator[JobProgress]:
+            # `latest` and a time may mean another state by now.
+            request = plan.recovery.request
+            target = source.target and RecoveryTarget(position=request.point.position)
+            job = run(request.snapshot_id, at=target, **options)
+            return stream_protos(job.watch())
+
+        confirm_and_run(output, start_dry_run, start_recovery, dry_run=dry_run, detach=detach)
+
+
+def confirm_and_run(
+    output: Output,
+    start_dry_run: Callable[[int], Iterator[JobProgress]],
+    start_job: Callable[[Job], Iterator[JobProgress]],
+    *,
+    dry_run: bool,
+    detach: bool,
+) -> None:
+    """Show a dry run, ask the user, and follow the job. The functions get a limit for changes, and the plan."""
+    change_limit = 0 if dry_run else _PREVIEWED_CHANGES
+    preview = _ChangePreview(output, change_limit)
+    try:
+        dry_run_events = wait_for_coordinator(output, lambda: start_dry_run(change_limit))
+        plan = _follow_events(output, dry_run_events, preview.show_changes)
+    except NotApplied as error:
+        # These errors say that a dry run lists the records.
+        if is_error(error, reasons.records_conflict, reasons.undo_conflict) and not preview.count:
+            output.print_message(_NOT_SHOWN)
+        raise
+    if plan.recovery.request.HasField("at"):
+        print_point(output, plan.recovery.request.point)
+    if plan.recovery.report.records and plan.recovery.report.HasField("part") and not preview.count:
+        output.print_message(_NOT_SHOWN)
+    if dry_run:
+        output.print_result(plan, f"{describe_plan(plan)}\nDry run: nothing was changed.")
+        return
+    if plan.recovery.report.HasField("part") and not changes_anything(plan.recovery.report.part):
+        output.print_result(plan, describe_result(plan))
+        return
+    output.confirm_change(lambda: describe_plan(plan))
+    if output.confirmed and plan.recovery.report.HasField("part") and not plan.recovery.report.part.atomic:
+        output.print_message(NOT_ATOMIC)
+    events = wait_for_coordinator(output, lambda: start_job(plan))
+    if detach:
+        job = next(events).job
+        output.print_result(job, f"Recovery {job.id} is running. Follow it with: quiesce jobs show --watch {job.id}")
+        return
+    follow_recovery(output, events)
+
+
+def _check_file(path: Path, passphrase_file: Path | None) -> str:
+    """Find a cut file or a wrong passphrase before the upload, and return the passphrase."""
+    # Imported here, because `quiesce jobs` does not need it.
+    from quiesce_core.repository.snapshots.snapshot_file import open_snapshot_file
+
+    passphrase = find_passphrase(path, passphrase_file)
+    open_snapshot_file(path, passphrase, check_packs=False)
+    return passphrase
+
+
+def _follow_upload(output: Output, responses: Iterator[UploadResponse], size_bytes: int) -> str:
+    with output.show_progress("Upload", total=size_bytes, unit="bytes") as progress:
+        while not (response := next(responses)).upload_id:
+            progress.update(response.received)
+    return response.upload_id
+
+
+class _ChangePreview:
+    """Prints the changes of a part. With a limit, they are only messages before the real recovery."""
+
+    def __init__(self, output: Output, limit: int) -> None:
+        self._output = output
+        self._limit = limit
+        self.count = 0
+
+    def show_changes(self, records: Iterable[PlannedRecord]) -> None:
+        for record in records:
+            self.count += 1
+            if not self._limit:
+                self._output.print_item("change", to_json(record), format_planned_record(record))
+            elif self.count <= self._limit and not self._output.structured:
+                self._output.print_message(format_planned_record(record))
+            elif self.count == self._limit + 1 and not self._output.structured:
+                self._output.print_message("There are more changes. `--dry-run` shows all.")
+
+
+def follow_recovery(output: Output, events: Iterator[JobProgress]) -> None:
+    """Show a recovery until it ends, and then its result."""
+    job = _follow_events(output, events)
+    output.print_result(job, describe_result(job))
+
+
+def _follow_events(
+    output: Output,
+    events: Iterator[JobProgress],
+    on_changes: Callable[[Iterable[PlannedRecord]], None] = lambda _: None,
+) -> Job:
+    """Show the progress of a recovery or a dry run, and return its last state."""
+    job = Job()
+    try:
+        with ExitStack() as stack:
+            stages = StagedProgress(output, stack)
+            waits = RepositoryWaitPrinter(output)
+            for event in events:
+                if event.HasField("changes"):
+                    stages.complete()
+                    on_changes(event.changes.records)
+                if event.HasField("job"):
+                    job = event.job
+                waits.show(event.progress.repository_wait)
+                if event.progress.unit:
+                    progress = event.progress
+                    stages.show_stage(event.step.capitalize(), progress.done, progress.total, progress.unit)
+            stages.complete()
+    except (KeyboardInterrupt, Unavailable):
+        if job.id and job.state == JOB_STATE_RUNNING:
+            output.print_message(
+                f"The recovery continues. Follow it with `quiesce jobs show --watch {job.id}`, or end it with "
+                f"`quiesce jobs cancel {job.id}`."
+            )
+        raise
+    return job
+
+
+def describe_plan(plan: Job) -> str:
+    """Return what the recovery would do. The first line has all that a user must know before it starts."""
+    report = plan.recovery.report
+    if report.HasField("part"):
+        return describe_part(plan)
+    text = f"This recovers {_describe_source(plan)} as database `{report.database}`."
+    if report.whole_database.replaced_database:
+        records = format_amount(report.whole_database.replaced_records, "records")
+        text += f" The present `{report.database}` has {records}, and stays under another name."
+    return "\n".join([text, *_describe_missing_indexes(report)])
+
+
+def describe_result(job: Job) -> str:
+    """Return what a recovery has done, and what the user should do next."""
+    report = job.recovery.report
+    if report.HasField("part"):
+        return describe_part(job, lists_skipped=True)
+    lines = [f"Recovered {_describe_source(job)} as database `{report.database}`."]
+    if replaced := report.whole_database.replaced_database:
+        lines.append(f"The replaced database stays. If you do not need it: quiesce databases drop {quote(replaced)}")
+    lines += _describe_missing_indexes(report)
+    lines.append("Parts of this database can be recovered only from later snapshots. Make one: quiesce backup")
+    return "\n".join(lines)
+
+
+def _describe_source(job: Job) -> str:
+    request, records = job.recovery.request, format_amount(job.recovery.report.records, "records")
+    return f"{records} of `{request.database}` {format_source(request)}"
+
+
+def _describe_missing_indexes(report: RecoveryReport) -> list[str]:
+    return [
+        f"Warning: index `{name}` was not built at the time of the snapshot. Create it again."
+        for name in report.whole_database.missing_indexes
+    ]
+
+
+def format_recovery_state(job: Job) -> str:
+    """Return the state of a recovery as a word, with its step while it runs."""
+    state = format_enum(job, "state")
+    return f"{state}: {job.recovery.progress.step}" if job.recovery.progress.step else state
+
+
+def format_recovery(job: Job) -> str:
+    """Return the properties of a recovery, one on each line."""
+    request, progress = job.recovery.request, job.recovery.progress
+    return format_properties(
+        {
+            "Recovery": f"{job.id}, {format_recovery_state(job)}",
+            "Progress": f"{progress.done:,} of {format_amount(progress.total, 'records')}" if progress.total else "",
+            "User": job.user,
+            "Snapshot": request.snapshot_id,
+            "Recovery point": format_point(request.point) if request.HasField("point") else "",
+            "Repository": request.repository,
+            "Database": request.database + (f", as {request.target_database}" if request.target_database else ""),
+            "Part": format_selection(request.selection),
+            "Undo of": format_statement_ids(request.undo.resolved.ids),
+            "Records": f"{job.recovery.report.records:,}" if job.recovery.HasField("report") else "",
+            "Replaced": job.recovery.report.whole_database.replaced_database,
+            "Attempts": job.attempts if job.attempts > 1 else "",
+            "Started": format_time(job.started_ms),
+            "Ended": format_time(job.ended_ms) if job.ended_ms else "",
+            "Error": job.error.message,
+        }
+    )

@@ -1,0 +1,570 @@
+"""quiesce repository: creates, checks, repairs and copies repositories, and manages their keys and protection."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+
+from quiesce import models, reasons
+from quiesce.errors import (
+    ArchiveDiverged,
+    ExitCode,
+    FileUnusable,
+    InvalidRequest,
+    ObjectArchived,
+    QuiesceError,
+    RepositoryFull,
+    RepositoryUnusable,
+    UnknownSnapshot,
+    is_error,
+)
+from quiesce.text import clock_ms, format_amount, format_protection, format_size
+from quiesce_cli.terminal.clients import connect_coordinator
+from quiesce_cli.terminal.commands.backups.kit import kit_group
+from quiesce_cli.terminal.formatting import format_properties
+from quiesce_cli.terminal.options import (
+    NAMED_REPOSITORY,
+    NEW_REPOSITORY,
+    REPOSITORY,
+    SIZE,
+    TIMEOUT_S,
+    MutatingCommand,
+    ParsedValue,
+    add_source_cluster_option,
+    add_yes_option,
+    coordinator_option,
+)
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.window_report import describe_window
+from quiesce_core.base.durable_files import write_user_file
+from quiesce_core.base.throttle import Throttle
+from quiesce_core.repository import open_repository
+from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
+from quiesce_core.repository.archive.outline import describe_archive
+from quiesce_core.repository.archive.promotions import PromotionMarkers, list_marked_clusters
+from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.keys import keys as repository_keys
+from quiesce_core.repository.keys.encrypted import EncryptedStore
+from quiesce_core.repository.keys.key_files import KeyFile, list_spellings, read_configured_key_file, read_key_file
+from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, generate_key, parse_key_id
+from quiesce_core.repository.keys.kit_file import RecoveryKit
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
+from quiesce_core.repository.storage.storage import KEYS
+from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, fill_holes
+from quiesce_core.repository.upkeep.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
+from quiesce_core.repository.upkeep.damage import ObjectDamage, repair_repository, report_damage
+from quiesce_core.repository.upkeep.recovery_kit import (
+    format_write_command,
+    has_current_master_keys,
+    restore_key_objects,
+)
+from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
+from quiesce_core.snapshot.lineage import select_cluster_snapshots
+
+_AFTER_REPAIR_HINT = (
+    "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
+    "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
+    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery "
+    "window, which ends with the next snapshot."
+)
+
+
+def _parse_percentage(text: str) -> float:
+    digits = text.strip().removesuffix("%")
+    if not digits.replace(".", "", 1).isdecimal() or not 0 <= float(digits) <= 100:
+        raise ValueError(f"`{text}` is not a part such as 5%")
+    return float(digits) / 100
+
+
+PERCENTAGE = ParsedValue("share", _parse_percentage)
+_repository_argument = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
+_read_data_option = click.option(
+    "--read-data", "read_fraction", type=PERCENTAGE, metavar="PERCENT", default="0%", help="Read this part of all data."
+)
+
+
+@click.group(name="repository")
+def repository_group() -> None:
+    """Create, check, repair and copy repositories, and manage their keys. Only `accept` needs a cluster.
+
+    $ quiesce repository init s3://backups/shop
+    """
+
+
+repository_group.add_command(kit_group)
+
+
+@repository_group.command("init")
+@click.argument("repository", type=NEW_REPOSITORY, metavar="ADDRESS")
+@click.option("--key-file", type=click.Path(path_type=Path), help="Encrypt the repository. The cluster gets this key.")
+@click.option("--recovery-key-file", type=click.Path(path_type=Path), help="A second key, to be kept at another place.")
+@click.option(
+    "--lock-days",
+    type=click.IntRange(1, MAX_LOCK_DAYS),
+    metavar="DAYS",
+    help="For this time, snapshots cannot be deleted from the S3 bucket.",
+)
+@click.option(
+    "--compression",
+    type=click.Choice(COMPRESSIONS),
+    default=DEFAULT_COMPRESSION,
+    show_default=True,
+    help="lz4 is faster, and stores more bytes.",
+)
+@pass_output
+def init_repository(
+    output: Output,
+    repository: str,
+    key_file: Path | None,
+    recovery_key_file: Path | None,
+    lock_days: int | None,
+    compression: Compression,
+) -> None:
+    """Create a repository. A plain one is also created by the first backup.
+
+    $ quiesce repository init s3://backups/shop
+
+    With both key files, the repository is encrypted. A file that does not exist is created with a new random key. An
+    existing file may contain any passphrase. If QUIESCE_KEY_FILE is set, a plain repository is refused.
+    """
+    if (key_file is None) is not (recovery_key_file is None):
+        raise click.UsageError("An encrypted repository needs both --key-file and --recovery-key-file.")
+    keys: dict[str, str] = {}
+    lines = [f"Repository {repository} created."]
+    if key_file is not None and recovery_key_file is not None:
+        keys = {
+            CLUSTER_LABEL: _select_new_key(_read_or_create_key_file(key_file), CLUSTER_LABEL),
+            RECOVERY_LABEL: _select_new_key(_read_or_create_key_file(recovery_key_file), RECOVERY_LABEL),
+        }
+        if len({*keys.values()}) == 1:
+            raise InvalidRequest(detail="both files contain the same key")
+        write_command = format_write_command("", [repository], [key_file, recovery_key_file])
+        lines = [
+            f"Encrypted repository {repository} created.",
+            f"Copy {key_file} to all nodes and coordinators, and set {KEY_FILE_VARIABLE} to its path.",
+            f"Move {recovery_key_file} to a safe place outside of the cluster. Without a key, the snapshots are lost.",
+            f"A key needs the objects `format.json` and `keys/`. A recovery kit does not: `{write_command}`",
+        ]
+    repository_keys.create_repository(repository, keys, clock_ms(), lock_days or 0, compression)
+    if lock_days:
+        lines.append(
+            f"A snapshot cannot be deleted from the bucket for {format_amount(lock_days, 'days')} after its backup."
+        )
+    settings = {"encrypted": bool(keys), "lock_days": lock_days or 0, "compression": compression}
+    output.print_result(settings, "\n".join(lines), repository=repository)
+
+
+@repository_group.command("check")
+@_repository_argument
+@_read_data_option
+@pass_output
+def run_repository_check(output: Output, repository: str, read_fraction: float) -> None:
+    """Check that no object is missing, and show size and savings.
+
+    $ quiesce repository check s3://backups/shop --read-data 5%
+
+    Each run reads the data after that of the run before. So 20 runs with 5% read everything once.
+    """
+    opened_repository = open_repository(repository)
+    with output.show_progress("Check", unit="bytes") as bar:
+        report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
+    protection, compression = opened_repository.protection, opened_repository.compression
+    lines = {
+        "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
+        "Deduplication": _format_savings(report.unique_bytes, report.raw_bytes),
+        "Compression": f"{_format_savings(report.compressed_bytes, report.unique_bytes)} ({compression} and deltas)",
+        "Archive": f"{format_size(report.change_bytes)} in {format_amount(report.change_files, 'change files')}",
+        "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.objects, 'objects')}",
+        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots prune` removes "
+        f"{format_size(report.garbage_bytes)} after a grace period",
+        "Read": format_size(report.read_bytes),
+        "Damaged": _format_object_count(len(report.damages)),
+        "Protection": format_protection(protection.encrypted, protection.lock_days),
+    }
+    if not report.change_files:
+        del lines["Archive"]
+    output.print_result(report, format_properties(lines), compression=compression, protection=protection.to_message())
+    if opened_repository.encrypted and opened_repository.encrypted.keyring.read_only:
+        output.print_message(
+            "Only the recovery kit opens this repository, so backups fail. "
+            f"`{format_repair_command(repository)}` puts `format.json` and the keys back."
+        )
+    is_only_archived = all(isinstance(damage.error, ObjectArchived) for damage in report.damages)
+    next_step = "thaw these objects" if is_only_archived else f"`quiesce repository repair {shlex.quote(repository)}`"
+    _report_and_raise_damages(output, report.damages, f"Next step: {next_step}")
+
+
+def _format_savings(bytes_after: int, bytes_before: int) -> str:
+    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}, {format_size(bytes_after)} left"
+
+
+def _format_object_count(count: int) -> str:
+    return format_amount(count, "objects") if count else "nothing"
+
+
+def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_step: str) -> None:
+    """Show the damaged objects. Raises the first error if there are any."""
+    for damage in damages:
+        needed_by = f"the archive of cluster {damage.archive}" if damage.archive else ", ".join(damage.snapshots)
+        output.print_message(f"Needed by {needed_by or 'unknown snapshots'}: {damage.error.message()}")
+    if damages:
+        output.print_message(next_step)
+        raise damages[0].error
+
+
+@repository_group.command("repair")
+@_repository_argument
+@click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="A repository with copies of the snapshots.")
+@_read_data_option
+@pass_output
+def run_repository_repair(output: Output, repository: str, source: str | None, read_fraction: float) -> None:
+    """Replace damaged and missing objects. Nothing is deleted.
+
+    $ quiesce repository repair s3://backups/shop --from /mnt/copy
+
+    The damage is that which `quiesce repository check` finds. An object is replaced by a copy from the other
+    repository, or by equal data from other snapshots of the same repository. If QUIESCE_KEY_FILE names the recovery
+    kit, a lost `format.json` and lost keys are put back, too.
+    """
+    kit = read_configured_key_file().kit
+    kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())
+    key_objects = restore_key_objects(kit, repository, clock_ms(), file=kit_file) if kit else []
+    opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
+    with output.show_progress("Check", unit="bytes") as bar:
+        report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
+    repaired = sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)])
+    lines = {
+        "Repaired": _format_object_count(len(repaired)),
+        "Still damaged": _format_object_count(len(report.remaining_damages)),
+    }
+    output.print_result(report, format_properties(lines), repaired=repaired)
+    _report_and_raise_damages(output, report.remaining_damages, _AFTER_REPAIR_HINT)
+
+
+@repository_group.command("window")
+@_repository_argument
+@pass_output
+def show_recovery_window(output: Output, repository: str) -> int:
+    """Show which times can be restored. This needs no cluster.
+
+    $ quiesce repository window s3://backups/shop
+
+    It shows each timeline with its gaps, and all missing objects. Changed bytes show after `quiesce repository check`,
+    or the coordinator, has read them. The exit code is 9 if objects are lost, or if the newest writes are.
+    """
+    json_form, lines = describe_window(compute_window(open_repository(repository)))
+    if not lines:
+        raise UnknownSnapshot(snapshot_id="of all databases", repository=repository)
+    output.print_result(json_form, "\n".join(lines))
+    has_loss = json_form["damage"] or any(timeline["lost_end"] for timeline in json_form["timelines"])
+    return ExitCode.ATTENTION if has_loss else ExitCode.SUCCESS
+
+
+@repository_group.command("copy")
+@_repository_argument
+@click.argument("target", type=REPOSITORY)
+@click.option("--snapshot", "snapshot_id", default="", metavar="ID", help="Only this snapshot or `latest`, no changes.")
+@click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
+@click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
+@add_source_cluster_option
+@pass_output
+def copy_repository_snapshots(
+    output: Output,
+    repository: str,
+    target: str,
+    snapshot_id: str,
+    source_cluster: str,
+    rate_limit: int,
+    allow_unlocked: bool,
+) -> None:
+    """Copy snapshots and change files to another repository.
+
+    $ quiesce repository copy /mnt/backups s3://backups/shop
+
+    Only objects that the target lacks, or has lost, are transferred. The command fails unless the copy is then whole.
+
+    If the repositories have different keys, QUIESCE_KEY_FILE names a file with
+    one key in each line. A missing target is created with the locks of the source. If the source is encrypted, create
+    the target with `quiesce repository init` first.
+    """
+    source = open_repository(repository)
+    lock_days = 0 if allow_unlocked else source.protection.lock_days
+    destination = open_copy_target(target, lock_days, create=True, remedy="add --allow-unlocked")
+    damages: list[QuiesceError] = []
+    if snapshot_id:
+        manifests = [find_snapshot(source, snapshot_id, source_cluster)]
+    elif (
+        not (manifests := select_cluster_snapshots(source.list_snapshots(damages.append), source_cluster))
+        and not damages
+    ):
+        raise UnknownSnapshot(
+            snapshot_id=f"of cluster {source_cluster}" if source_cluster else "to copy", repository=source.location
+        )
+    copied, change_files, throttle = list[str](), 0, Throttle(rate_limit)
+    # The markers come first, so that an interrupted copy does not offer the history of a replaced cluster.
+    for cluster_id in sorted(list_marked_clusters(source) & {manifest.cluster_id for manifest in manifests}):
+        with _collect_damage(damages):
+            PromotionMarkers(source, cluster_id).copy_to(destination)
+    for manifest in manifests:
+        with output.show_progress(f"Copy {manifest.snapshot_id}", unit="objects") as bar, _collect_damage(damages):
+            if copy_snapshot(source, destination, manifest, bar.update, throttle):
+                copied.append(manifest.snapshot_id)
+    for timeline_id in [] if snapshot_id else list_archived_timelines(source):
+        if not source_cluster or any(manifest.timeline_id == timeline_id for manifest in manifests):
+            with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
+                original, copy = Archive(source, timeline_id), Archive(destination, timeline_id)
+                change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
+                change_files += copy_archive(original, copy, bar.update, throttle).files
+                for hole in describe_archive(copy).lost_numbers:
+                    raise destination.build_damage_error(copy.format_name(hole.start), "the source lacks it, too")
+    if damages:
+        command = shlex.join(["quiesce", "repository", "window", target])
+        output.print_message(f"The copy is incomplete, but has all that is undamaged. See `{command}`.")
+        raise damages[0]
+    text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
+    if already_present := len(manifests) - len(copied):
+        text += f" Already there: {format_amount(already_present, 'snapshots')}."
+    if change_files:
+        text += f"\n{format_amount(change_files, 'change files')} copied."
+    protection = destination.protection
+    text += f"\nProtection of the copy: {format_protection(protection.encrypted, protection.lock_days)}."
+    json_form = {"copied": copied, "snapshots": len(manifests), "change_files": change_files}
+    output.print_result(json_form, text, protection=protection.to_message())
+
+
+@contextlib.contextmanager
+def _collect_damage(damages: list[QuiesceError]) -> Iterator[None]:
+    """Let a copy continue after damage, so that the damage costs only what depends on it."""
+    try:
+        yield
+    except QuiesceError as error:
+        if not is_error(error, ArchiveDiverged, UnknownSnapshot, reasons.snapshot_being_removed, *SNAPSHOT_ERRORS):
+            raise
+        damages.append(error)
+
+
+@repository_group.command("accept", cls=MutatingCommand)
+@click.argument("repository", type=NAMED_REPOSITORY, metavar="NAME|ADDRESS")
+@add_yes_option
+@coordinator_option
+@pass_output
+def accept_repository(output: Output, repository: str, coordinator: str) -> None:
+    """Accept a changed id, encryption or lock of a repository.
+
+    $ quiesce repository accept default
+
+    The cluster remembers each repository of its coordinators, and refuses another one at the same address. This command
+    also lets policies copy snapshots to a repository with shorter locks. It needs the role `admin`.
+    """
+    snapshots = connect_coordinator(coordinator, TIMEOUT_S).snapshots
+    status = snapshots.list_repositories(repository)[0].proto
+    if not status.HasField("actual"):
+        raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
+    expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
+    output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
+    snapshots.accept_repository(status.name, models.RepositoryProtection.from_proto(status.actual))
+    output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
+
+
+@repository_group.group("keys")
+def keys_group() -> None:
+    """Manage the keys of an encrypted repository. No snapshot has to be written again.
+
+    $ quiesce repository keys list s3://backups/shop
+    """
+
+
+@keys_group.command(name="list")
+@_repository_argument
+@pass_output
+def list_keys(output: Output, repository: str) -> None:
+    """List the keys, and when each was last tested. Successful restore drills test the key of the cluster.
+
+    $ quiesce repository keys list s3://backups/shop
+    """
+    keys = repository_keys.summarise_keys(_open_encrypted_repository(repository)[1].inner)
+    columns: list[Column[repository_keys.KeySummary]] = [
+        Column("id"),
+        Column("created", "created_ms", output.format_past_time),
+        Column("tested", "tested_ms", output.format_past_time),
+        Column("label"),
+    ]
+    output.print_rows(keys, columns, {"keys": keys})
+
+
+@keys_group.command("add")
+@_repository_argument
+@click.argument("key_file", type=click.Path(path_type=Path))
+@click.option("--label", required=True, help="Who uses the key.")
+@pass_output
+def add_repository_key(output: Output, repository: str, key_file: Path, label: str) -> None:
+    """Add the key in a file. If the file does not exist, it is created with a new random key.
+
+    $ quiesce repository keys add s3://backups/shop auditor.key --label auditor
+    """
+    repository_id, objects = _open_for_key_change(repository)
+    key = _resolve_key(objects, repository_id, key_file, label)
+    slot = repository_keys.add_key(objects.inner, repository_id, objects.keyring.master_keys, key, label, clock_ms())
+    output.print_result({"id": parse_key_id(slot), "label": label}, f"Key {parse_key_id(slot)} ({label}) added.")
+
+
+@keys_group.command("remove")
+@_repository_argument
+@click.argument("key_id")
+@add_yes_option
+@pass_output
+def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
+    """Remove a key. To protect new snapshots from its owner, run `keys rotate` as well.
+
+    $ quiesce repository keys remove s3://backups/shop 3fa9c1d0
+    """
+    objects = _open_for_key_change(repository)[1]
+    slot = f"{KEYS}/{key_id}.json"
+    if slot not in {info.name for info in objects.inner.list_objects(KEYS)}:
+        command = shlex.join(["quiesce", "repository", "keys", "list", repository])
+        raise InvalidRequest(detail=f"there is no key `{key_id}`; see `{command}`")
+    if slot == objects.keyring.slot:
+        raise InvalidRequest(detail="this command uses the key itself; use another one to remove it")
+    output.confirm_change(lambda: f"This removes key {key_id} of repository {repository}.")
+    repository_keys.remove_key(objects.inner, slot)
+    output.print_result({"id": key_id, "removed": True}, f"Key {key_id} removed.")
+
+
+@keys_group.command("rotate")
+@_repository_argument
+@click.argument("recovery_key_file", type=click.Path(path_type=Path))
+@add_yes_option
+@pass_output
+def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) -> None:
+    """Encrypt new snapshots with a new master key. Only the key of this command and the recovery key stay valid.
+
+    $ quiesce repository keys rotate s3://backups/shop recovery-kit.toml
+
+    The file is the recovery kit, or contains the recovery key. If it does not exist, it gets a new recovery key, and
+    the old one is removed. The key in QUIESCE_KEY_FILE stays valid. If that key has leaked, first add a new one with
+    `keys add`, give it to all daemons, and run this command with the new key.
+    """
+    repository_id, objects = _open_for_key_change(repository)
+    recovery_key = _resolve_key(objects, repository_id, recovery_key_file, RECOVERY_LABEL)
+    if recovery_key == objects.keyring.user_key:
+        raise InvalidRequest(
+            detail=f"{recovery_key_file} contains the key that this command uses. Set {KEY_FILE_VARIABLE} to the key "
+            "file of the cluster"
+        )
+    # The key of the cluster comes last. Until it opens the new master key, new snapshots use the old one, so both keys
+    # open them even if this command is interrupted.
+    keys = {RECOVERY_LABEL: recovery_key, CLUSTER_LABEL: objects.keyring.user_key}
+    slots = repository_keys.read_key_slots(objects.inner)
+    keyrings = (repository_keys.open_key_slots(objects.inner, repository_id, slots, [key]) for key in keys.values())
+    removed_slots = sorted(slots.keys() - {keyring.slot for keyring in keyrings if keyring})
+    removed_keys = ", ".join(f"{parse_key_id(name)} ({slots[name].label})" for name in removed_slots) or "none"
+    output.confirm_change(lambda: f"This removes all other keys of repository {repository}: {removed_keys}.")
+    repository_keys.rotate_keys(objects, repository_id, keys, clock_ms())
+    cluster_key_file = os.environ[KEY_FILE_VARIABLE]
+    is_kit = read_key_file(recovery_key_file).kit is not None
+    write_command = format_write_command(
+        str(recovery_key_file) if is_kit else "", [] if is_kit else [repository], [] if is_kit else [recovery_key_file]
+    )
+    lines = [
+        f"Repository {repository} has a new master key.",
+        f"Keys that stay valid: the cluster's key in {cluster_key_file}, the recovery key in {recovery_key_file}.",
+        f"Keys that were removed: {removed_keys}.",
+        "If a key that stays has leaked, its holder can read new snapshots. To replace it: docs/runbooks/key-leaked.md",
+        f"Now write the recovery kit again: `{write_command}`",
+    ]
+    json_form = {
+        "repository": repository,
+        "rotated": True,
+        "valid_keys": {CLUSTER_LABEL: cluster_key_file, RECOVERY_LABEL: str(recovery_key_file)},
+        "removed_keys": list(map(parse_key_id, removed_slots)),
+    }
+    output.print_result(json_form, "\n".join(lines))
+
+
+@keys_group.command("test")
+@_repository_argument
+@click.argument("key_file", type=click.Path(path_type=Path))
+@pass_output
+def verify_key_file(output: Output, repository: str, key_file: Path) -> None:
+    """Check that a key or a recovery kit opens the repository. The right to read is enough.
+
+    $ quiesce repository keys test s3://backups/shop recovery-kit.toml
+    """
+    contents = read_key_file(key_file)
+    if contents.kit:
+        # Its recovery keys come last. They need the test, because drills test the key of the cluster.
+        contents = KeyFile(contents.keys[::-1], contents.kit)
+    repository_id, objects = _open_encrypted_repository(repository, contents)
+    objects.refuse_if_read_only()
+    lines = [f"The key in {key_file} opens {repository}."]
+    if contents.kit and not has_current_master_keys(contents.kit, repository_id, objects.keyring):
+        lines.append(f"This kit is old, so it needs `keys/`. Write it again: `{format_write_command(str(key_file))}`")
+    is_recorded = True
+    try:
+        repository_keys.record_key_test(objects.inner, objects.keyring.slot, clock_ms())
+    except (RepositoryUnusable, RepositoryFull):
+        is_recorded = False
+        lines.append("The time of this test is not recorded, because this command cannot write to the repository.")
+    json_form = {"id": parse_key_id(objects.keyring.slot), "works": True, "recorded": is_recorded}
+    output.print_result(json_form, "\n".join(lines))
+
+
+def _open_for_key_change(repository: str) -> tuple[str, EncryptedStore]:
+    """Return the id and the storage of an encrypted repository that has its format file and its keys."""
+    repository_id, objects = _open_encrypted_repository(repository)
+    objects.refuse_if_read_only()
+    return repository_id, objects
+
+
+def _open_encrypted_repository(repository: str, key: str | KeyFile = "") -> tuple[str, EncryptedStore]:
+    """Return the id and the storage of an encrypted repository."""
+    opened = open_repository(repository, key=key)
+    if opened.encrypted is None:
+        raise RepositoryUnusable(repository=repository, detail="it is not encrypted, so it has no keys")
+    return opened.id, opened.encrypted
+
+
+def _read_or_create_key_file(path: Path) -> KeyFile:
+    """Return the keys in a file. If there is no file, create it with a new key, readable for its owner only."""
+    if not os.path.lexists(path):
+        write_user_file(path, f"{generate_key()}\n".encode(), secret=True)
+    return read_key_file(path)
+
+
+def _select_new_key(key_file: KeyFile, label: str) -> str:
+    """Return the key in a file that a repository gets. The cluster's file may have one line for each repository."""
+    if key_file.kit is None:
+        return next(iter(list_spellings(key_file.keys[0])), key_file.keys[0])
+    for repository in key_file.kit.repositories:
+        if key := repository.cluster_key if label == CLUSTER_LABEL else repository.recovery_key:
+            return key
+    raise InvalidRequest(detail=f"the recovery kit has no {label} key")
+
+
+def _resolve_key(objects: EncryptedStore, repository_id: str, path: Path, label: str) -> str:
+    """Return the key in a file that gets a new slot: one that opens the repository already, or else a new one.
+
+    Raises:
+        FileUnusable: it is a mistyped copy of an existing key, or a kit whose key was removed.
+    """
+    key_file, slots = _read_or_create_key_file(path), repository_keys.read_key_slots(objects.inner)
+    kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
+    if kit_repository:
+        key_file = KeyFile.from_kit(RecoveryKit(repositories=(kit_repository,)))
+    keys = key_file.keys if key_file.kit is None else (_select_new_key(key_file, label),)
+    if keyring := repository_keys.open_key_slots(objects.inner, repository_id, slots, keys):
+        return keyring.user_key
+    if mistake := repository_keys.find_typing_error(repository_id, slots, keys):
+        raise FileUnusable(file=path, detail=mistake)
+    if key_file.kit:
+        # The key may have been removed because it has leaked.
+        detail = f"its key does not open the repository. Write the kit again: `{format_write_command(str(path))}`"
+        raise FileUnusable(file=path, detail=detail)
+    return _select_new_key(key_file, label)

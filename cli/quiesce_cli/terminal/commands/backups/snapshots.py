@@ -1,0 +1,506 @@
+"""quiesce snapshots: works through the coordinator, or directly on a repository."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+
+import click
+
+from quiesce.errors import DamagedObject, QuiesceError, UnknownSnapshot
+from quiesce.rpc.conversion import to_protos
+from quiesce.text import (
+    clock_ms,
+    escape_to_single_line,
+    format_age,
+    format_amount,
+    format_rfc3339,
+    format_size,
+    format_time,
+)
+from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
+from quiesce.v1.snapshot_pb2 import OtherSnapshots, SnapshotSummary
+from quiesce_cli.terminal.clients import connect_coordinator
+from quiesce_cli.terminal.commands.backups.diff import run_diff
+from quiesce_cli.terminal.commands.backups.snapshot_save import save_snapshot_command
+from quiesce_cli.terminal.completion import complete_policies, complete_snapshots
+from quiesce_cli.terminal.formatting import (
+    build_impact_properties,
+    build_snapshot_properties,
+    format_confirming_replicas,
+    format_drain_decision,
+    format_properties,
+    format_snapshot_protection,
+    get_os_user_name,
+)
+from quiesce_cli.terminal.options import (
+    DURATION,
+    KEYS_STAY_IN_COORDINATOR,
+    LONG_TIMEOUT_S,
+    MutatingCommand,
+    add_bucket_time_option,
+    add_source_cluster_option,
+    add_yes_option,
+    coordinator_option,
+    coordinator_repository_option,
+    names_option,
+)
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_cli.terminal.restore_summary import format_user_counts
+from quiesce_cli.terminal.source.options import add_source_options
+from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.source.routes import open_route
+from quiesce_core.base.paths import build_past_address
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage import storage
+from quiesce_core.snapshot.manifest import LATEST, decode_manifest
+from quiesce_core.snapshot.omissions import describe_omissions
+
+# The number of databases that a table names for each snapshot.
+_MAX_LISTED_DATABASES = 3
+
+
+@click.group(name="snapshots", invoke_without_command=True)
+@add_source_options
+@click.pass_context
+def snapshots_group(ctx: click.Context, source: Source) -> None:
+    """List, show, verify, save, pin and delete snapshots. Without a subcommand: list.
+
+    $ quiesce snapshots
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_snapshots, repository=source.repository, coordinator=source.coordinator)
+    elif source.repository:
+        raise click.UsageError(f"--repository must follow the subcommand: snapshots {ctx.invoked_subcommand} …")
+
+
+snapshots_group.add_command(save_snapshot_command)
+snapshots_group.add_command(run_diff)
+
+
+@snapshots_group.command(name="list")
+@click.option("--readable", is_flag=True, help="Only those whose records you may read. Needs no role for backups.")
+@add_bucket_time_option
+@add_source_options
+@pass_output
+def list_snapshots(output: Output, readable: bool, bucket_time: str | None, source: Source) -> None:
+    """List the snapshots, the oldest first.
+
+    $ quiesce snapshots list --repository /backups
+
+    A snapshot has all writes up to the time TAKEN, and none after it. VERIFIED is the time of its last
+    restore drill, if it has passed. `quiesce drills run` starts one.
+    """
+    damages: list[DamagedObject] = []
+    if bucket_time is not None:
+        _require_address(source, "--bucket-time")
+        source = replace(source, repository=build_past_address(source.repository, bucket_time))
+    if readable and not source.is_direct:
+        _list_readable_snapshots(output, source)
+        return
+    summaries = open_route(source).list_snapshots(damages.append)
+    output.print_rows(summaries, _build_snapshot_columns(output, summaries), {"snapshots": summaries})
+    if not output.json and summaries and (protection := format_snapshot_protection(summaries[-1])):
+        output.print_message(f"Protection: {protection}")
+    location = source.repository or f"of coordinator {source.coordinator}"
+    damages += [
+        DamagedObject(object=storage.format_manifest_name(summary.id), repository=location, detail=summary.damage)
+        for summary in summaries
+        if summary.damage
+    ]
+    # Print errors about damaged objects after the table. Any damaged object makes the command fail.
+    for damage in damages[1:]:
+        output.print_error(damage)
+    if damages:
+        raise damages[0]
+
+
+def _build_snapshot_columns(output: Output, summaries: list[SnapshotSummary]) -> list[Column[SnapshotSummary]]:
+    # The cluster matters only if several clusters use the repository.
+    has_several_clusters = len({summary.cluster_id for summary in summaries if not summary.damage}) > 1
+    return [
+        Column("id"),
+        # The time of its log position: the snapshot has no later write, however long the upload took.
+        Column("taken", lambda summary: "damaged" if summary.damage else format_time(summary.log_position.time_ms)),
+        # `--source-cluster` accepts the beginning of an id.
+        Column("cluster", lambda summary: summary.cluster_id[:8], wide=not has_several_clusters),
+        Column(
+            "records",
+            lambda summary: None if summary.damage else summary.records,
+            right=True,
+            wide=has_several_clusters,
+        ),
+        Column("verified", lambda summary: None if summary.damage else summary.verified_ms, output.format_past_time),
+        Column("pages", right=True, wide=True),
+        Column("uploaded", "bytes_uploaded", format_size, right=True, wide=True),
+        Column("policy", wide=True),
+        Column("pinned", wide=True),
+        Column("databases", _format_snapshot_databases),
+    ]
+
+
+def _list_readable_snapshots(output: Output, source: Source) -> None:
+    snapshots = to_protos(
+        connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshot_records.list(source.repository)
+    )[::-1]
+    output.print_rows(
+        snapshots,
+        [Column("id"), Column("taken", "log_position.time_ms", format_time), Column("databases", format=", ".join)],
+        {"snapshots": snapshots},
+    )
+
+
+def _require_address(source: Source, option: str) -> None:
+    if not source.is_direct:
+        raise click.UsageError(f"{option} needs --repository with an address, because {KEYS_STAY_IN_COORDINATOR}.")
+
+
+def _format_snapshot_databases(summary: SnapshotSummary) -> str:
+    if summary.complete:
+        return "all"
+    unlisted_count = len(summary.databases) - _MAX_LISTED_DATABASES
+    return ", ".join(summary.databases[:_MAX_LISTED_DATABASES]) + (
+        f" and {unlisted_count} more" if unlisted_count > 0 else ""
+    )
+
+
+@snapshots_group.command("show")
+@click.argument("snapshot_id", shell_complete=complete_snapshots)
+@add_source_cluster_option
+@add_source_options
+@pass_output
+def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
+    """Show a snapshot, and why it is kept. `latest` is the newest snapshot of all databases.
+
+    $ quiesce snapshots show latest
+    """
+    details = open_route(source).get(snapshot_id)
+    summary, manifest = details.summary, decode_manifest(details.manifest)
+    lines = build_snapshot_properties(summary)
+    lines["Confirmed by"] = format_confirming_replicas(summary.content_id, manifest.replica_content_ids)
+    if manifest.user_table is not None:
+        lines["Users"] = format_user_counts(manifest.user_table)
+    lines["Left out"] = "; ".join(describe_omissions(manifest))
+    try:
+        impact = manifest.impact or {}
+        if "drained" in impact:
+            lines["Drained"] = format_drain_decision(bool(impact["drained"]), str(impact["drained_why"]))
+        lines |= build_impact_properties(impact.get("clients"))
+    except (AttributeError, KeyError, TypeError, ValueError):
+        # Other software may have written the manifest. These lines are optional, so leave them out.
+        pass
+    decision = _fetch_retention_decision(output, source, summary.id)
+    if decision is not None:
+        lines["Retention"] = f"{'kept' if decision.keep else 'will be deleted'}: {'; '.join(decision.reasons)}"
+    output.print_result(summary, format_properties(lines), manifest=manifest, retention=decision)
+
+
+def _fetch_retention_decision(output: Output, source: Source, snapshot_id: str) -> RetentionDecision | None:
+    """Return why a snapshot is kept. Only the cluster has the rules, but a snapshot must be shown without it, too."""
+    if source.is_direct:
+        return None
+    try:
+        snapshots = connect_coordinator(source.coordinator, LONG_TIMEOUT_S).snapshots
+        return snapshots.explain(snapshot_id, repository=source.repository).proto.decision
+    except QuiesceError as error:
+        output.print_message(f"Warning: the retention of the snapshot is unknown. {error}")
+        return None
+
+
+@snapshots_group.command("verify")
+@click.argument("snapshot_id", shell_complete=complete_snapshots)
+@click.option(
+    "--locks", "locks_only", is_flag=True, help="With --repository: read only the locks of the objects, not their data."
+)
+@add_source_cluster_option
+@add_source_options
+@pass_output
+def run_snapshot_verification(output: Output, snapshot_id: str, locks_only: bool, source: Source) -> None:
+    """Read and check every object of a snapshot. `latest` is the newest snapshot of all databases.
+
+    $ quiesce snapshots verify latest
+    """
+    if locks_only:
+        _require_address(source, "--locks")
+        _verify_object_locks(output, open_repository(source.repository), snapshot_id, source.source_cluster)
+        return
+    route = open_route(source)
+    snapshot_id = route.resolve_id(snapshot_id)
+    with output.show_progress("Verify", unit="pages") as bar:
+        result = route.verify(snapshot_id, bar.update)
+    amounts = f"{format_amount(result.pages_total, 'pages')} checked, {format_size(result.bytes_read)} read"
+    output.print_result(result, f"Snapshot {snapshot_id} is complete: {amounts}.", id=snapshot_id, intact=True)
+
+
+def _verify_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
+    # Imported here, because the library takes time to load.
+    from quiesce_core.repository.upkeep.lock_check import check_locks
+
+    manifest = find_snapshot(repository, snapshot_id, source_cluster)
+    with output.show_progress("Verify locks", unit="objects") as bar:
+        until_ms = check_locks(repository, manifest, bar.update)
+    resolved_id = manifest.snapshot_id
+    text = f"All objects of snapshot {resolved_id} are locked until {format_time(until_ms)}."
+    if until_ms <= clock_ms():
+        text = f"The locks of snapshot {resolved_id} ended at {format_time(until_ms)}."
+    output.print_result({"id": resolved_id, "locked_until": format_rfc3339(until_ms)}, text)
+
+
+@snapshots_group.command("delete", cls=MutatingCommand)
+@click.argument("snapshot_id", shell_complete=complete_snapshots)
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also delete the last complete snapshot, or one that cannot be read or has disappeared.",
+)
+@add_yes_option
+@add_source_options
+@pass_output
+def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source: Source) -> None:
+    """Delete a snapshot that is not pinned. `snapshots prune` frees its space after the grace period.
+
+    $ quiesce snapshots delete 20261218T183000Z-3fa9c1
+    """
+    _refuse_latest(snapshot_id)
+    route, window_loss = open_route(source), ""
+    try:
+        details = route.get(snapshot_id, with_window=True)
+        loss = _describe_snapshot_loss(details.summary)
+        if end_ms := details.sole_base_end_ms:
+            window_loss = f" The recovery window loses all times from this snapshot to {format_time(end_ms)}."
+    except DamagedObject:
+        loss = f"This deletes snapshot {snapshot_id}, whose manifest cannot be read."
+    except UnknownSnapshot:
+        if not force or source.is_direct:
+            raise
+        loss = f"Snapshot {snapshot_id} has disappeared. This ends the warnings about it."
+    output.confirm_change(lambda: loss + window_loss)
+    route.delete(snapshot_id, force=force)
+    output.print_result({"id": snapshot_id, "deleted": True}, f"Snapshot {snapshot_id} deleted.{window_loss}")
+
+
+def _refuse_latest(snapshot_id: str) -> None:
+    if snapshot_id == LATEST:
+        raise click.UsageError("This command needs the id of the snapshot, because `latest` may change at any time.")
+
+
+def _describe_snapshot_loss(summary: SnapshotSummary) -> str:
+    taken_ms = summary.log_position.time_ms
+    return (
+        f"This deletes snapshot {summary.id} of {format_time(taken_ms)} ({format_age(clock_ms() - taken_ms)}). "
+        f"Databases: {_format_snapshot_databases(summary)}. "
+        f"It has {format_amount(summary.records, 'records')}, {format_size(summary.bytes_raw)}."
+    )
+
+
+@snapshots_group.command(name="pin", cls=MutatingCommand)
+@click.argument("snapshot_id", shell_complete=complete_snapshots)
+@click.option("--reason", required=True, help="Reason, shown to other operators.")
+@add_source_cluster_option
+@add_source_options
+@pass_output
+def pin_snapshot_command(output: Output, snapshot_id: str, reason: str, source: Source) -> None:
+    """Keep a snapshot until it is unpinned. `latest` is the newest snapshot of all databases.
+
+    $ quiesce snapshots pin latest --reason "before the migration"
+    """
+    route = open_route(source)
+    resolved_id = route.resolve_id(snapshot_id)
+    route.pin(resolved_id, reason, get_os_user_name())
+    output.print_result(
+        {"id": resolved_id, "pinned": True, "reason": reason}, f"Snapshot {resolved_id} pinned: {reason}"
+    )
+
+
+@snapshots_group.command(name="unpin", cls=MutatingCommand)
+@click.argument("snapshot_id", shell_complete=complete_snapshots)
+@add_source_options
+@pass_output
+def unpin_snapshot_command(output: Output, snapshot_id: str, source: Source) -> None:
+    """Remove the pins of a snapshot. Retention rules apply to it again. A running restore still keeps it.
+
+    $ quiesce snapshots unpin 20261218T183000Z-3fa9c1
+
+    This needs the right `purge`, which only the role purger has.
+    """
+    _refuse_latest(snapshot_id)
+    count = open_route(source).unpin(snapshot_id)
+    text = f"Snapshot {snapshot_id} is no longer pinned." if count else f"Snapshot {snapshot_id} was not pinned."
+    output.print_result({"id": snapshot_id, "pins": count}, text)
+
+
+@snapshots_group.command("forget", cls=MutatingCommand)
+@names_option(
+    "--policy", "policies", shell_complete=complete_policies, required=True, help="Name of the policy. Repeatable."
+)
+@click.option("--dry-run", is_flag=True, help="Only show which snapshots would be deleted, and why.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def forget_snapshots(output: Output, policies: tuple[str, ...], dry_run: bool, coordinator: str) -> None:
+    """Delete the snapshots that a policy does not keep.
+
+    $ quiesce snapshots forget --policy nightly --dry-run
+
+    After each backup, a policy does this by itself. `quiesce snapshots prune` then frees the space, after its
+    grace period.
+    """
+    retention = connect_coordinator(coordinator).retention
+    if not dry_run:
+        output.confirm_change(
+            lambda: _describe_forgotten_snapshots(
+                [decision for policy in policies for decision in to_protos(retention.plan(policy))]
+            )
+        )
+    outcomes: list[_RetentionOutcome] = []
+    for policy in policies:
+        result = (
+            ApplyRetentionResponse(decisions=to_protos(retention.plan(policy)))
+            if dry_run
+            else retention.apply(policy).proto
+        )
+        if result.removed_change_files:
+            output.print_message(f"{format_amount(result.removed_change_files, 'change files')} deleted.")
+        outcomes += _list_outcomes(policy, result, dry_run=dry_run)
+    has_copies = len({outcome.decision.repository for outcome in outcomes}) > 1
+    columns: list[Column[_RetentionOutcome]] = [
+        Column("id", "decision.snapshot_id"),
+        Column("time", "decision.at_ms", format_time, wide=True),
+        Column("policy"),
+        Column("repository", "decision.repository", wide=not has_copies),
+        Column("decision", "outcome"),
+        Column("reason"),
+    ]
+    output.print_rows(outcomes, columns, {"dry_run": dry_run, "snapshots": outcomes})
+
+
+@dataclass(frozen=True, slots=True)
+class _RetentionOutcome:
+    policy: str
+    decision: RetentionDecision
+    outcome: str
+    reason: str
+
+
+def _list_outcomes(policy: str, result: ApplyRetentionResponse, *, dry_run: bool) -> Iterator[_RetentionOutcome]:
+    refused = {refusal.snapshot_id: refusal.reason for refusal in result.refused}
+    for decision in result.decisions:
+        if decision.snapshot_id in refused:
+            yield _RetentionOutcome(policy, decision, "stays", refused[decision.snapshot_id])
+        else:
+            outcome = "keep" if decision.keep else "would go" if dry_run else "gone"
+            yield _RetentionOutcome(policy, decision, outcome, "; ".join(decision.reasons))
+
+
+def _describe_forgotten_snapshots(decisions: list[RetentionDecision]) -> str:
+    """Return which snapshots `forget_snapshots` would delete now, for `Output.confirm_change`."""
+    deletions = [decision for decision in decisions if not decision.keep]
+    if not deletions:
+        return ""
+    return "\n".join(
+        [
+            f"This deletes {len(deletions)} of {len(decisions)} snapshots.",
+            *(
+                f"  {deletion.snapshot_id}  {format_time(deletion.at_ms)}  {deletion.repository}  "
+                f"{escape_to_single_line('; '.join(deletion.reasons))}"
+                for deletion in deletions
+            ),
+        ]
+    )
+
+
+@snapshots_group.command(name="accept-loss", cls=MutatingCommand)
+@coordinator_repository_option
+@add_yes_option
+@coordinator_option
+@pass_output
+def accept_loss(output: Output, repository: str, coordinator: str) -> None:
+    """Accept a known loss, so that backups continue.
+
+    $ quiesce snapshots accept-loss
+
+    Use it if the recovery window has lost times for good: after a clock jump, a lost change file, or a snapshot that
+    was deleted on purpose. The command deletes nothing.
+
+    Backups are refused if the repository has snapshots of this cluster's name from another lineage. That happens after
+    a new installation, or if the disks were set back. If you need the data of those snapshots, restore one instead.
+    Otherwise accept that the cluster lacks that data. The snapshots stay restorable, and retention keeps them.
+
+    The command also accepts a trial cluster that has used the repository.
+    """
+    snapshots = connect_coordinator(coordinator).snapshots
+    output.confirm_change(lambda: _describe_loss(snapshots.accept_loss(repository=repository, dry_run=True).proto))
+    others = snapshots.accept_loss(repository=repository).proto
+    text = "Nothing to accept: no snapshot is in conflict, and the recovery window has lost no time."
+    if accepted := _describe_loss(others):
+        text = f"Loss accepted. {accepted} Nothing is deleted."
+    output.print_result(others, text)
+
+
+def _describe_loss(others: OtherSnapshots) -> str:
+    losses = [f"the data of {_format_other_snapshots(others)}"] if others.count else []
+    losses += ["the archived writes from before it was set back"] if others.archive_diverged else []
+    losses += ["the times that its recovery window has lost"] if others.window_short else []
+    return f"This cluster continues without {', and without '.join(losses)}." if losses else ""
+
+
+@snapshots_group.command(name="hand-over", cls=MutatingCommand)
+@click.option("--source-cluster", required=True, metavar="NAME|ID", help="Name or id of the other cluster.")
+@coordinator_repository_option
+@add_yes_option
+@coordinator_option
+@pass_output
+def hand_over_snapshots(output: Output, source_cluster: str, repository: str, coordinator: str) -> None:
+    """Let retention delete the snapshots of another cluster.
+
+    $ quiesce snapshots hand-over --source-cluster 5cc2e3e0
+
+    Each policy then treats the snapshots of the other cluster's policy with the same name as its own, in all its
+    repositories. Manual snapshots, and those that the other cluster makes later, stay. If a snapshot has data that this
+    cluster never had, you need the right `purge`.
+    """
+    snapshots = connect_coordinator(coordinator).snapshots
+
+    def describe_loss() -> str:
+        others = snapshots.hand_over(source_cluster, repository=repository, dry_run=True).proto
+        return f"The policies of this cluster may then delete {_format_other_snapshots(others)}."
+
+    output.confirm_change(describe_loss)
+    others = snapshots.hand_over(source_cluster, repository=repository).proto
+    plans = "".join(f"\nSee the plan: quiesce snapshots forget --policy {name} --dry-run" for name in others.policies)
+    output.print_result(others, f"Handed over: {_format_other_snapshots(others)}.{plans}")
+
+
+def _format_other_snapshots(others: OtherSnapshots) -> str:
+    cluster_ids = ", ".join(others.cluster_ids)
+    return (
+        f"{format_amount(others.count, 'snapshots')} of cluster {cluster_ids} (the newest is "
+        f"{others.newest_snapshot_id})"
+    )
+
+
+@snapshots_group.command("prune", cls=MutatingCommand)
+@click.option(
+    "--grace",
+    type=DURATION,
+    help="Minimum time since an object became unused (default: 24h, or the coordinator's setting).",
+)
+@click.option("--dry-run", is_flag=True, help="Only show how much would be deleted.")
+@add_source_options
+@pass_output
+def prune_unused_objects(output: Output, grace: int | None, dry_run: bool, source: Source) -> None:
+    """Free the space of deleted snapshots. Objects must have been unused for the grace period.
+
+    $ quiesce snapshots prune --dry-run
+    """
+    report = open_route(source).collect_garbage(grace, dry_run=dry_run)
+    verb = "would be deleted" if dry_run else "deleted"
+    text = (
+        f"{format_amount(report.removed, 'objects')} {verb}, {format_size(report.removed_bytes)}. "
+        f"Still in the grace period: {format_amount(report.waiting, 'unused objects')}, "
+        f"{format_size(report.waiting_bytes)}."
+    )
+    output.print_result(
+        report, "Another collection is running, and does the same work." if report.superseded else text, dry_run=dry_run
+    )

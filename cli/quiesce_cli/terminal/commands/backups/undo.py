@@ -1,0 +1,86 @@
+"""quiesce undo, which reverts statements in the running cluster. `recover.py` runs and shows it as a recovery."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from quiesce.rpc.conversion import stream_protos, to_datetime
+from quiesce.v1.job_pb2 import Job, JobProgress
+from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinator
+from quiesce_cli.terminal.commands.backups.history import PAST_TIME
+from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery
+from quiesce_cli.terminal.completion import complete_databases
+from quiesce_cli.terminal.options import (
+    MutatingCommand,
+    add_yes_option,
+    coordinator_option,
+    coordinator_repository_option,
+)
+from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.part_recovery import ON_CONFLICT, add_steps_option
+
+
+@click.command(name="undo", cls=MutatingCommand)
+@click.argument("statements", nargs=-1, metavar="[STATEMENT]...")
+@click.option("--since", "since_ms", type=PAST_TIME, help="Without ids: all statements from this time on.")
+@click.option("--until", "until_ms", type=PAST_TIME, help="Only up to this time.")
+@click.option(
+    "--database", default="", shell_complete=complete_databases, metavar="NAME", help="Only look in this database."
+)
+@click.option("--user", metavar="NAME", help="Only look at the statements of this user.")
+@click.option("--on-conflict", type=ON_CONFLICT, default="fail", help="For later changes, taken keys and constraints.")
+@add_steps_option
+@coordinator_repository_option
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--detach", is_flag=True, help="Do not wait for the end.")
+@add_yes_option
+@coordinator_option
+@pass_output
+def undo_statement(
+    output: Output,
+    /,
+    statements: tuple[str, ...],
+    since_ms: int | None,
+    until_ms: int | None,
+    database: str,
+    coordinator: str,
+    dry_run: bool,
+    detach: bool,
+    **options: Any,
+) -> None:
+    """Revert statements or transactions, and keep all later work.
+
+    $ quiesce undo 5f0c2a9e41d7b386 --dry-run
+
+    STATEMENT is an id from `quiesce history`. Or --user and --since select all that a script did. Changed fields get
+    their old values, deleted records come back, and created ones are deleted. The undo is a job: it continues after
+    Ctrl-C. It can be undone, too, but only by its id: --since never selects an undo.
+    """
+    if not statements and since_ms is None:
+        raise click.UsageError("Name a STATEMENT, or select statements with --user and --since.")
+    recoveries = connect_coordinator(coordinator).recoveries
+    selection: dict[str, Any] = {
+        "since": to_datetime(since_ms or 0),
+        "until": to_datetime(until_ms or 0),
+        "database": database,
+    }
+    # The job makes all checks of a dry run before it writes. After --detach, though, nobody would see its refusal.
+    if output.confirmed and not (dry_run or detach):
+        job = wait_for_coordinator(output, lambda: recoveries.undo(*statements, **selection, **options))
+        follow_recovery(output, stream_protos(job.watch()))
+        return
+
+    def start_dry_run(change_limit: int) -> Iterator[JobProgress]:
+        job = recoveries.undo(*statements, **selection, **options, dry_run=True, change_limit=change_limit)
+        return stream_protos(job.watch())
+
+    def start_undo(plan: Job) -> Iterator[JobProgress]:
+        # A time may select more statements by now than the user has confirmed.
+        undo = plan.recovery.request.undo.resolved
+        job = recoveries.undo(*undo.ids, *undo.schema_ids, database=plan.recovery.request.database, **options)
+        return stream_protos(job.watch())
+
+    confirm_and_run(output, start_dry_run, start_undo, dry_run=dry_run, detach=detach)

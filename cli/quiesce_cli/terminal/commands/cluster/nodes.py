@@ -1,0 +1,476 @@
+"""quiesce nodes: shows the nodes of a cluster, drains them, and changes the members."""
+
+from __future__ import annotations
+
+import shlex
+import socket
+import time
+from collections.abc import Iterator, Sequence
+
+import click
+
+from quiesce import reasons
+from quiesce.addresses import parse_node_address
+from quiesce.client import Client
+from quiesce.client.admin import to_status_protos
+from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError, is_error
+from quiesce.text import escape_to_single_line, format_amount, format_exact_duration, format_rfc3339, format_size
+from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ReplicaLease
+from quiesce_cli.node_report import NodeReport, build_node_reports
+from quiesce_cli.terminal.clients import connect_cluster
+from quiesce_cli.terminal.commands.cluster.check import check_node
+from quiesce_cli.terminal.commands.cluster.salvage import salvage_data
+from quiesce_cli.terminal.completion import complete_nodes
+from quiesce_cli.terminal.formatting import get_os_user_name
+from quiesce_cli.terminal.options import (
+    DURATION,
+    TIMEOUT_S,
+    MutatingCommand,
+    ParsedValue,
+    add_yes_option,
+    cluster_option,
+)
+from quiesce_cli.terminal.output import Column, Output, pass_output
+from quiesce_coordinator.health.state import get_cluster_levels
+from quiesce_node.levels import describe_level, explain_blocked_level
+
+_node_id_argument = click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=1))
+
+
+@click.group(name="nodes", invoke_without_command=True)
+@cluster_option
+@click.pass_context
+def nodes_group(ctx: click.Context, cluster: str) -> None:
+    """List, add, replace, remove, drain, check and salvage nodes. Without a subcommand: list.
+
+    $ quiesce nodes
+    """
+    if ctx.invoked_subcommand is None:
+        ctx.invoke(list_nodes, cluster=cluster)
+
+
+nodes_group.add_command(check_node)
+nodes_group.add_command(salvage_data)
+
+
+@nodes_group.command(name="list")
+@cluster_option
+@pass_output
+def list_nodes(output: Output, cluster: str) -> None:
+    """List the nodes and their states.
+
+    $ quiesce nodes list --output wide
+
+    LAG is the number of log entries that a node has not applied yet. SCRUBBED is when the node last checked its whole
+    store and found no damage.
+    """
+    client = connect_cluster(cluster)
+    statuses, member_list = to_status_protos(client.admin.statuses()), client.admin.members().proto
+    nodes = build_node_reports(statuses)
+    columns: list[Column[NodeReport]] = [
+        Column("id", "node_id", str),
+        Column("address"),
+        Column("role"),
+        Column("serving"),
+        Column("lag", right=True),
+        Column("version", "status", lambda status: status.version),
+        Column("log", "status", lambda status: format_size(status.log_bytes), right=True, wide=True),
+        Column("free disk", "status", lambda status: format_size(status.disk.free_bytes), right=True, wide=True),
+        Column("scrubbed", "status", lambda status: format_rfc3339(status.scrub.completed_ms), wide=True),
+    ]
+    output.print_rows(nodes, columns, member_list, nodes=nodes)
+    if not output.json:
+        for note in _iter_notes(statuses):
+            output.print_message(escape_to_single_line(note))
+
+
+def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) -> Iterator[str]:
+    """Yield what the table of nodes cannot show: a blocked level, leases, and the problems of nodes."""
+    level, supported = get_cluster_levels(statuses)
+    if reason := explain_blocked_level(level, supported, [member.node_id for member, _ in statuses]):
+        yield reason
+    reachable_statuses = [status for _, status in statuses if isinstance(status, NodeStatus)]
+    leases = {status.lease.epoch: status.lease for status in reachable_statuses if status.HasField("lease")}
+    for lease in leases.values():
+        state = "serves, and has a checkpoint for" if lease.keep_serving else "is drained for"
+        yield f"Node {lease.node_id} {state} {lease.owner}: {lease.reason}"
+    for member, status in statuses:
+        if isinstance(status, QuiesceError) and is_error(status, reasons.node_repairing):
+            yield status.message()
+        elif isinstance(status, QuiesceError) and is_error(status, reasons.awaiting_replacement):
+            command = f"quiesce nodes replace {member.node_id}"
+            yield f"Node {member.node_id} has stopped with {status.fields['cause']}. Replace it: {command}"
+        elif isinstance(status, QuiesceError):
+            yield f"Node {member.node_id} at {member.address} does not answer: {status}"
+        elif status.scrub.damage:
+            yield f"Node {member.node_id} is damaged. See docs/runbooks/node-damaged.md"
+        elif member.node_id in status.diverged_nodes:
+            yield f"Node {member.node_id} has diverged. See docs/runbooks/node-damaged.md"
+        elif status.disk.full:
+            free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
+            yield f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved."
+
+
+@nodes_group.command(name="level", cls=MutatingCommand)
+@click.option(
+    "--hold/--rise", "hold", default=None, help="Hold the level, or let it rise again. Default: only show it."
+)
+@cluster_option
+@pass_output
+def show_or_hold_level(output: Output, hold: bool | None, cluster: str) -> None:
+    """Show the level of the cluster, hold it, or let it rise.
+
+    $ quiesce nodes level --hold
+
+    The level rises by itself after all nodes were upgraded. Then the nodes cannot return to the previous version. To
+    keep this possible, hold the level before the upgrade.
+    """
+    client = connect_cluster(cluster)
+    if hold is not None:
+        client.admin.hold_level(hold)
+    statuses = to_status_protos(client.admin.statuses())
+    level, supported = get_cluster_levels(statuses)
+    text = describe_level(level, supported, [member.node_id for member, _ in statuses])
+    output.print_result(level, text, supported=supported)
+
+
+@nodes_group.command("drain", cls=MutatingCommand)
+@_node_id_argument
+@click.option(
+    "--for",
+    "ttl_ms",
+    type=DURATION,
+    required=True,
+    help="Duration of the lease, for example 10m. The node serves again after it.",
+)
+@click.option("--reason", default="maintenance", show_default=True, help="Reason, shown by `quiesce nodes`.")
+@cluster_option
+@pass_output
+def drain_node(output: Output, node_id: int, ttl_ms: int, reason: str, cluster: str) -> None:
+    """Drain a node for a limited time. It refuses clients, but still stores and votes.
+
+    $ quiesce nodes drain 2 --for 10m --reason "new disk"
+    """
+    owner = f"{get_os_user_name()}@{socket.gethostname()}"
+    lease = connect_cluster(cluster).admin.acquire_lease(node_id, owner, reason, ttl_ms / 1000).proto
+    output.print_result(
+        lease,
+        f"Node {node_id} is drained for at most {format_exact_duration(ttl_ms)} (epoch {lease.epoch}).\n"
+        f"To end this earlier: quiesce nodes undrain {node_id}",
+    )
+
+
+@nodes_group.command("undrain", cls=MutatingCommand)
+@_node_id_argument
+@cluster_option
+@pass_output
+def undrain_node(output: Output, node_id: int, cluster: str) -> None:
+    """Return a drained node to service.
+
+    $ quiesce nodes undrain 2
+    """
+    client = connect_cluster(cluster)
+    lease = _find_drain_lease(client, node_id)
+    if lease is None:
+        output.print_result({"node_id": node_id, "epoch": None}, f"Node {node_id} is not drained.")
+    else:
+        client.admin.release_lease(lease.epoch)
+        output.print_result({"node_id": node_id, "epoch": lease.epoch}, f"Node {node_id} returns to service.")
+
+
+def _find_drain_lease(client: Client, node_id: int) -> ReplicaLease | None:
+    """Return the lease under which a node is drained, or None. The leader has its latest state."""
+    client.admin.members()
+    for _, status in to_status_protos(client.admin.statuses()):
+        if isinstance(status, NodeStatus) and status.role == NodeRole.NODE_ROLE_LEADER:
+            lease = status.lease
+            is_drained = status.HasField("lease") and lease.node_id == node_id and not lease.keep_serving
+            return lease if is_drained else None
+    raise InvalidRequest(detail="the cluster has no leader now, and only the leader can end a lease. Try again later")
+
+
+@nodes_group.command("release-space", cls=MutatingCommand)
+@_node_id_argument
+@cluster_option
+@pass_output
+def release_space(output: Output, node_id: int, cluster: str) -> None:
+    """End the views and checkpoints that hold disk space.
+
+    $ quiesce nodes release-space 2
+
+    Their scans, queries, exports and backups move to another node, or fail.
+    """
+    response = connect_cluster(cluster).admin.release_space(node_id).proto
+    views, checkpoints = response.views, response.checkpoints
+    output.print_result(
+        response,
+        f"Node {node_id} has ended {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
+        if views or checkpoints
+        else f"No view and no checkpoint holds space on node {node_id}.",
+    )
+
+
+@nodes_group.command(name="transfer-leader", cls=MutatingCommand)
+@click.argument("node_id", shell_complete=complete_nodes, type=click.IntRange(min=0), default=0)
+@cluster_option
+@pass_output
+def transfer_leader(output: Output, node_id: int, cluster: str) -> None:
+    """Make a node the leader. The default is the follower with the newest log.
+
+    $ quiesce nodes transfer-leader 3
+    """
+    leader = connect_cluster(cluster).admin.transfer_leadership(node_id)
+    output.print_result({"leader_id": leader}, f"Node {leader} is the leader.")
+
+
+# Leadership may have to move first, and the new leader must then hear from the other nodes.
+_CHANGE_TIMEOUT_S = 15.0
+_POLL_INTERVAL_S = 0.5
+# After this time without progress, `add --promote` says what it waits for.
+_STALLED_S = 10.0
+
+
+def _parse_node_id_and_address(text: str) -> tuple[int, str]:
+    """Parse a node's id and its address, such as `4=host:port`. Raises ValueError."""
+    node, equals, address = text.partition("=")
+    if not equals or not node.isascii() or not node.isdigit() or not int(node):
+        raise ValueError(f"`{text}` is not a node's id and its address, like 4=10.0.0.4:7101")
+    try:
+        return int(node), parse_node_address(f"node {node}", address)
+    except InvalidConfiguration as error:
+        raise ValueError(error.fields["detail"]) from None
+
+
+_node_address_argument = click.argument(
+    "node", type=ParsedValue("node=host:port", _parse_node_id_and_address), metavar="ID=HOST:PORT"
+)
+
+
+@nodes_group.command("add", cls=MutatingCommand)
+@_node_address_argument
+@click.option("--promote", is_flag=True, help="Wait until the node has caught up, then make it a voter.")
+@click.option("--wait", "wait_ms", type=DURATION, default="1h", show_default=True, help="Maximum wait of --promote.")
+@cluster_option
+@pass_output
+def add_node(output: Output, node: tuple[int, str], promote: bool, wait_ms: int, cluster: str) -> None:
+    """Add a node with a new id. It replicates the log and serves reads, but has no vote until it is promoted.
+
+    $ quiesce nodes add 4=10.0.0.4:7101 --promote
+
+    Start the node before or after this command, with --join. You can repeat the command. If you interrupt it while it
+    waits, the node remains added.
+    """
+    node_id, address = node
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    member_list = client.admin.add_node(node_id, address).proto
+    start_command = _build_node_start_command(node_id, address, member_list)
+    json_form = {"node_id": node_id, "address": address, "start": start_command}
+    added_text = (
+        f"Node {node_id} added at {address}. Unless it runs already, start it there with an empty data directory.\n"
+        f"It also needs the other nodes' settings for TLS and repositories.\n  {start_command}"
+    )
+    if not promote:
+        output.print_result(
+            {**json_form, "learner": True}, f"{added_text}\nTo make it a voter: quiesce nodes promote {node_id}"
+        )
+        return
+    output.print_message(added_text, **json_form)
+    _promote_when_caught_up(output, client, node_id, time.monotonic() + wait_ms / 1000)
+    output.print_result({**json_form, "learner": False}, f"Node {node_id} has caught up, and is now a voter.")
+
+
+def _build_node_start_command(node_id: int, address: str, members: MemberList) -> str:
+    """Return the command that starts a new node."""
+    join_addresses = ",".join(member.address for member in members.members if member.node_id != node_id)
+    arguments = ["--node-id", str(node_id), "--data", f"node-{node_id}", "--listen", address, "--join", join_addresses]
+    return shlex.join(["quiesce", "node", *arguments])
+
+
+def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadline_s: float) -> None:
+    match_index, last_progress_s = -1, time.monotonic()
+    with output.show_progress(f"Node {node_id} catching up", unit="entries") as progress:
+        while True:
+            try:
+                client.admin.promote_node(node_id)
+            except QuiesceError as error:
+                # The error contains the node's progress only if waiting helps.
+                is_behind = is_error(error, reasons.membership_change_refused) and "match_index" in error.fields
+                if not is_behind or time.monotonic() >= deadline_s:
+                    raise
+                previous_match_index, match_index = match_index, int(error.fields["match_index"])
+                progress.update(match_index, int(error.fields["last_index"]))
+                if match_index != previous_match_index:
+                    last_progress_s = time.monotonic()
+                elif time.monotonic() - last_progress_s >= _STALLED_S:
+                    # The node may not run, or cannot be reached.
+                    output.print_message(f"Still waiting: {error.fields['detail']}.")
+                    last_progress_s = time.monotonic()
+            else:
+                return
+            time.sleep(_POLL_INTERVAL_S)
+
+
+@nodes_group.command("replace", cls=MutatingCommand)
+@_node_id_argument
+@click.option("--address", metavar="HOST:PORT", default="", help="Address of the new node (default: the old address).")
+@click.option("--wait", "wait_ms", type=DURATION, default="1h", show_default=True, help="Maximum wait for its vote.")
+@add_yes_option
+@cluster_option
+@pass_output
+def replace_node(output: Output, node_id: int, address: str, wait_ms: int, cluster: str) -> None:
+    """Replace a node whose data is lost. It gets a new id.
+
+    $ quiesce nodes replace 3
+
+    Start the node's daemon before or after this command, with its unchanged configuration and certificate. It sets its
+    old data aside, copies the data from the leader, and becomes a voter. You can interrupt and repeat the command.
+    """
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    output.confirm_change(lambda: _describe_node_replacement(node_id, client.admin.members().proto))
+    successor = _find_successor(node_id, client.admin.replace_node(node_id, address).proto)
+    if successor.learner:
+        output.print_message(
+            f"Node {successor.node_id} replaces node {node_id} at {successor.address}. "
+            "Start its daemon, unless it runs already."
+        )
+        try:
+            _promote_when_caught_up(output, client, successor.node_id, time.monotonic() + wait_ms / 1000)
+        except QuiesceError:
+            output.print_message(
+                f"Node {node_id} is removed, but the promotion of node {successor.node_id} has not finished. "
+                "Repeat this command to continue."
+            )
+            raise
+    elif not _is_node_running(client, successor.node_id):
+        raise reasons.membership_change_refused(
+            detail=f"node {node_id} was already replaced by node {successor.node_id}, which does not answer. If that "
+            f"node is lost too, run `quiesce nodes replace {successor.node_id}`"
+        )
+    output.print_result(
+        {"node_id": successor.node_id, "replaced_node_id": node_id, "address": successor.address},
+        f"Node {successor.node_id} has replaced node {node_id}, and is a voter.",
+    )
+
+
+def _describe_node_replacement(node_id: int, member_list: MemberList) -> str:
+    """Return what a replacement means, for `Output.confirm_change`. Raises UnknownNode."""
+    removal = _describe_node_removal(node_id, member_list)
+    return removal and f"{removal} A node with a new id then takes its place."
+
+
+def _find_successor(node_id: int, member_list: MemberList) -> Member:
+    """Return the member that has the place of a replaced node now. Raises MembershipChangeRefused."""
+    successor_id = node_id
+    for replacement in member_list.replacements:
+        if replacement.node_id == successor_id:
+            successor_id = replacement.successor_id
+    for member in member_list.members:
+        if member.node_id == successor_id:
+            return member
+    raise reasons.membership_change_refused(
+        detail=f"node {node_id} was already replaced by node {successor_id}, which is not a member"
+    )
+
+
+def _is_node_running(client: Client, node_id: int) -> bool:
+    try:
+        return client.admin.status(node_id).node_id == node_id
+    except QuiesceError:
+        return False
+
+
+@nodes_group.command("promote", cls=MutatingCommand)
+@_node_id_argument
+@cluster_option
+@pass_output
+def promote_node(output: Output, node_id: int, cluster: str) -> None:
+    """Make an added node a voter. It must have caught up.
+
+    $ quiesce nodes promote 4
+    """
+    connect_cluster(cluster, _CHANGE_TIMEOUT_S).admin.promote_node(node_id)
+    output.print_result({"node_id": node_id, "learner": False}, f"Node {node_id} is now a voter.")
+
+
+@nodes_group.command("remove", cls=MutatingCommand)
+@_node_id_argument
+@click.option("--force", is_flag=True, help="Also remove a running node that the cluster needs.")
+@add_yes_option
+@cluster_option
+@pass_output
+def remove_node(output: Output, node_id: int, force: bool, cluster: str) -> None:
+    """Remove a node from the cluster for good. Its id cannot be used again.
+
+    $ quiesce nodes remove 2
+
+    If the node is the leader, another node becomes the leader first. The command is refused if the remaining nodes that
+    answer would be no majority. To remove a running node, they must be one more than a majority, or you need --force.
+    """
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    output.confirm_change(lambda: _describe_node_removal(node_id, client.admin.members().proto))
+    member_list = client.admin.remove_node(node_id, force=force).proto
+    remaining_ids = sorted(member.node_id for member in member_list.members)
+    output.print_result(
+        member_list,
+        f"Node {node_id} removed. Remaining nodes: {', '.join(map(str, remaining_ids))}. If the removed node runs, "
+        "it stops by itself. Its data directory cannot be used again.",
+    )
+
+
+def _describe_node_removal(node_id: int, member_list: MemberList) -> str:
+    """Return what the removal of a node means, for `Output.confirm_change`.
+
+    Raises:
+        UnknownNode: the cluster never had this node.
+    """
+    if node_id in member_list.removed_node_ids:
+        return ""
+    addresses = {member.node_id: member.address for member in member_list.members}
+    if node_id not in addresses:
+        raise reasons.unknown_node(node_id=node_id, known=", ".join(map(str, addresses)))
+    voters = [member.node_id for member in member_list.members if not member.learner and member.node_id != node_id]
+    tolerated_failures = (len(voters) - 1) // 2 or "None"
+    return (
+        f"This removes node {node_id} at {addresses[node_id]} for good. Its copy of the data becomes useless. "
+        f"Remaining voters: {', '.join(map(str, voters)) or 'none'}. {tolerated_failures} of them may fail."
+    )
+
+
+@nodes_group.command("address", cls=MutatingCommand)
+@_node_address_argument
+@click.option("--force", is_flag=True, help="Do not check that the node answers at the new address.")
+@cluster_option
+@pass_output
+def change_node_address(output: Output, node: tuple[int, str], force: bool, cluster: str) -> None:
+    """Change the address of a node that was moved. The node must run at the new address.
+
+    $ quiesce nodes address 2=10.0.0.9:7101
+    """
+    node_id, new_address = node
+    client = connect_cluster(cluster, _CHANGE_TIMEOUT_S)
+    if not force:
+        _check_node_at_address(client, node_id, new_address)
+    client.admin.change_node_address(node_id, new_address)
+    output.print_result(
+        {"node_id": node_id, "address": new_address}, f"Node {node_id} now has the address {new_address}."
+    )
+
+
+def _check_node_at_address(client: Client, node_id: int, address: str) -> None:
+    """Check that a member answers at its new address. With a wrong address, the other nodes could not reach it.
+
+    Raises:
+        MembershipChangeRefused: it does not answer there, or another node does.
+    """
+    if all(member.node_id != node_id for member in client.admin.members().members):
+        # The cluster refuses the change, and names its nodes.
+        return
+    try:
+        status = client.admin.status(address, timeout=TIMEOUT_S)
+    except QuiesceError:
+        detail = f"node {node_id} does not answer at {address}"
+    else:
+        if (status.node_id, status.cluster_id) == (node_id, client.cluster_id):
+            return
+        detail = f"{address} is the address of node {status.node_id} of cluster {status.cluster_id}"
+    raise reasons.membership_change_refused(detail=f"{detail}. Start node {node_id} there first, or pass --force")

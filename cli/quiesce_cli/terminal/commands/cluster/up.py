@@ -1,0 +1,435 @@
+"""quiesce up: runs a whole cluster on one machine.
+
+`cluster.json` in the directory describes the cluster. `node-<id>/` contains the data of a node, `certs/` the
+certificates, `logs/` the output of the processes, and `repository/` the snapshots, unless they go to another
+repository. `quiesce restore` creates the same directory.
+
+The command also creates an administrator, and puts its token into a context. So all other commands and programs of this
+user can use the cluster at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import secrets
+import signal
+from collections.abc import Sequence
+from pathlib import Path
+
+import click
+import msgspec
+from click.core import ParameterSource
+
+from quiesce import reasons
+from quiesce.addresses import join_address, split_address, to_client_address, to_internal_address
+from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.admin import to_status_protos
+from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, read_contexts
+from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
+from quiesce.rpc.conversion import to_protos
+from quiesce.text import format_amount
+from quiesce.v1.access_pb2 import ROLE_ADMIN, User
+from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
+from quiesce_cli.context_file import write_contexts
+from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
+from quiesce_cli.terminal.formatting import get_os_user_name
+from quiesce_cli.terminal.options import DIRECTORY, FIRST_PORT, NEW_REPOSITORY, count_option, resolve_addresses
+from quiesce_cli.terminal.output import Output
+from quiesce_cli.terminal.supervisor import COORDINATOR, Supervisor
+from quiesce_core.base.network import list_listener_hosts
+from quiesce_core.base.paths import parse_named_repositories
+from quiesce_core.server.access import hash_token
+from quiesce_core.server.daemon_certificate import AUTHORITY, allow_plain_text, get_daemon_credentials, use_certificates
+from quiesce_core.server.server import open_listening_socket
+from quiesce_node.offline.cluster_layout import (
+    ClusterLayout,
+    build_layout,
+    lock_cluster_directory,
+    read_layout,
+    write_layout,
+)
+
+_CERTIFICATES_DIRECTORY, _ADMIN_USER = "certs", "admin"
+# They are renewed at each start.
+_CERTIFICATE_DAYS = 825
+_DEFAULT_PORT = 7100
+
+
+@click.command(name="up")
+@click.option(
+    "--data",
+    type=DIRECTORY,
+    metavar="DIR",
+    default="quiesce-data",
+    show_default=True,
+    help="Directory of the cluster. An existing cluster is started again.",
+)
+@count_option("--nodes", type=click.IntRange(1, 7), default=3, help="Number of nodes in a new cluster.")
+@click.option(
+    "--first-port",
+    type=FIRST_PORT,
+    metavar="PORT",
+    default=7100,
+    show_default=True,
+    help="Port of the coordinator. The nodes use the next ports, and 10,000 more for each other.",
+)
+@click.option(
+    "--repository",
+    type=NEW_REPOSITORY,
+    metavar="ADDRESS",
+    help="Repository for snapshots (default: the last one, or one in the directory of the cluster).",
+)
+@click.option(
+    "--repositories",
+    metavar="LIST",
+    help="Other repositories: NAME=ADDRESS,… They stay until the option is used again.",
+)
+@click.option("--host", default="127.0.0.1", show_default=True, help="Address to listen on.")
+@click.option(
+    "--metrics-port",
+    type=click.IntRange(1, 65_525),
+    metavar="PORT",
+    help="Port of the coordinator's Prometheus metrics. The nodes use the next ports (default: no metrics).",
+)
+@click.option("--insecure", is_flag=True, help="No TLS and no users: everybody who reaches the ports has all rights.")
+@click.pass_context
+def start_local_cluster(
+    ctx: click.Context,
+    data: Path,
+    nodes: int,
+    first_port: int,
+    repository: str | None,
+    repositories: str | None,
+    host: str,
+    metrics_port: int | None,
+    insecure: bool,
+) -> None:
+    """Start a cluster and a coordinator on this machine. Ctrl-C stops all processes.
+
+    $ quiesce up --data shop --nodes 3
+
+    If the directory already contains a cluster, for example a restored one, that cluster is started.
+    """
+    output = ctx.find_object(Output) or Output()
+    # Other users of this machine must not read the records.
+    os.umask(0o077)
+    existing_layout = read_layout(data)
+    layout = existing_layout or build_layout(
+        data, host=host, first_port=first_port, nodes=nodes, repository=repository or ""
+    )
+    if existing_layout is not None:
+        _check_options_match_layout(ctx, existing_layout)
+    if repository is not None:
+        layout = msgspec.structs.replace(layout, repository=repository)
+    if repositories is not None:
+        layout = msgspec.structs.replace(layout, repositories=parse_named_repositories("--repositories", repositories))
+    if not data.exists():
+        # If a port is in use, the command must not create the directory.
+        check_addresses_free(layout, metrics_port)
+    with lock_cluster_directory(data):
+        check_addresses_free(layout, metrics_port)
+        if layout != existing_layout:
+            write_layout(data, layout)
+        (data / "logs").mkdir(exist_ok=True)
+        if insecure:
+            allow_plain_text()
+        certificates = None if insecure else _issue_certificates(data / _CERTIFICATES_DIRECTORY, layout)
+        children = build_daemon_commands(data, layout, metrics_port, certificates)
+        asyncio.run(_run_cluster(output, data, layout, children, certificates, is_new=existing_layout is None))
+
+
+def _issue_certificates(directory: Path, layout: ClusterLayout) -> Path:
+    """Create the authority of a cluster, if it has none, and new certificates for all daemons. Return the directory."""
+    # Imported here, because a node that waits for a restore imports this module, and should start quickly.
+    from quiesce_core.server.certificates import create_authority, issue_certificate
+
+    if not (directory / AUTHORITY).exists():
+        create_authority(directory)
+    addresses = {f"node-{node_id}": address for node_id, address in layout.members.items()}
+    addresses[COORDINATOR] = layout.coordinator
+    for name, address in addresses.items():
+        hosts = list_listener_hosts(split_address(to_client_address(address))[0])
+        issue_certificate(directory, name, directory / name, days=_CERTIFICATE_DAYS, hosts=hosts)
+    # This command also calls the nodes.
+    use_certificates(directory / COORDINATOR)
+    return directory
+
+
+def _check_options_match_layout(ctx: click.Context, layout: ClusterLayout) -> None:
+    """Refuse options that contradict the cluster in the directory."""
+    explicit_options = {name for name in ctx.params if ctx.get_parameter_source(name) is not ParameterSource.DEFAULT}
+    host, port = split_address(layout.coordinator)
+    contradictions = {
+        "nodes": (ctx.params["nodes"], len(layout.members)),
+        "first_port": (ctx.params["first_port"], port),
+        "host": (ctx.params["host"].strip("[]"), host),
+    }
+    for name, (requested, actual) in contradictions.items():
+        if name in explicit_options and requested != actual:
+            option = f"--{name.replace('_', '-')}"
+            detail = (
+                f"{option} {requested} contradicts the cluster in this directory, which has {actual}. Omit the option"
+            )
+            raise InvalidConfiguration(detail=detail)
+
+
+async def _run_cluster(
+    output: Output,
+    directory: Path,
+    layout: ClusterLayout,
+    children: dict[str, list[str]],
+    certificates: Path | None,
+    *,
+    is_new: bool,
+) -> None:
+    processes = Supervisor(children, directory / "logs", output.print_message)
+    loop = asyncio.get_running_loop()
+    for signal_number in (signal.SIGINT, signal.SIGTERM):
+        loop.add_signal_handler(signal_number, _stop_processes, output, processes)
+    output.print_message(f"Starting {format_amount(len(layout.members), 'nodes')} and a coordinator in {directory}")
+    announcement = asyncio.create_task(
+        _announce_when_ready(output, processes, directory, layout, certificates, is_new=is_new)
+    )
+    try:
+        await processes.run()
+    finally:
+        announcement.cancel()
+        with contextlib.suppress(asyncio.CancelledError):
+            await announcement
+    output.print_message("All processes have stopped.")
+
+
+def _stop_processes(output: Output, processes: Supervisor) -> None:
+    processes.stop()
+    # This fails if the reader of the output has ended.
+    output.print_message("Stopping. Press Ctrl-C again to force.")
+
+
+def _connect_nodes(layout: ClusterLayout, timeout_s: float) -> AsyncClient:
+    addresses = list(layout.members.values())
+    return AsyncClient(
+        addresses, timeout=timeout_s, name="quiesce up", follow_primary=False, **get_daemon_credentials()
+    )
+
+
+async def _announce_when_ready(
+    output: Output,
+    processes: Supervisor,
+    directory: Path,
+    layout: ClusterLayout,
+    certificates: Path | None,
+    *,
+    is_new: bool,
+) -> None:
+    try:
+        leader = await wait_until_ready(layout)
+        async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
+            cluster_id = (await client.admin.members()).cluster_id
+        access = await _store_cluster_context(layout, cluster_id, certificates)
+    except BaseException:
+        processes.stop()
+        raise
+    json_form = {
+        "cluster_id": cluster_id,
+        "cluster_name": layout.cluster_name,
+        "members": {str(node_id): address for node_id, address in layout.members.items()},
+        "coordinator": layout.coordinator,
+        "repository": layout.repository,
+        "repositories": layout.repositories,
+        "leader_id": leader,
+        "pids": processes.pids,
+        "directory": str(directory),
+        **access,
+    }
+    output.print_result(json_form, _format_welcome(layout, leader, access, is_new=is_new))
+
+
+async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certificates: Path | None) -> dict[str, str]:
+    """Put the addresses, and the token of an administrator, into the user's context for this cluster.
+
+    Return the name of the context. If the administrator is new, also return its name and password.
+    """
+    port, nodes = split_address(layout.coordinator)[1], ",".join(layout.members.values())
+    name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
+    previous = contexts.contexts.get(name)
+    access = {"context": name}
+    context = ClusterContext(nodes, layout.coordinator, cluster_id)
+    if certificates is not None:
+        async with _connect_nodes(layout, READY_TIMEOUT_S) as client:
+            users = to_protos(await client.users.list())
+            token = previous.token if previous is not None else ""
+            token_ids = tuple(info.id for user in users if not user.locked for info in user.tokens)
+            if not hash_token(token).startswith(token_ids):
+                # The users of a restored cluster may all lack passwords. This grants nothing new: whoever runs this
+                # command has the key of the certificate authority, and so all rights.
+                admin_name = _choose_admin_name(users)
+                if all(user.name != admin_name for user in users):
+                    access |= {"user": admin_name, "password": secrets.token_urlsafe(12)}
+                    await client.users.create(admin_name, password=access["password"], roles=["admin"])
+                description = f"quiesce up, {get_os_user_name()}"
+                token = (await client.users.create_token(admin_name, description=description)).token
+        context = msgspec.structs.replace(context, ca=str(certificates / AUTHORITY), token=token)
+    if context != previous:
+        contexts.contexts[name] = context
+        write_contexts(contexts)
+    return access
+
+
+def _choose_admin_name(users: Sequence[User]) -> str:
+    """Return the first of `admin`, `admin-2` and so on that is either free or an administrator of all databases."""
+    unsuitable_names = {user.name for user in users if user.locked or user.databases or ROLE_ADMIN not in user.roles}
+    name = _ADMIN_USER
+    number = 1
+    while name in unsuitable_names:
+        number += 1
+        name = f"{_ADMIN_USER}-{number}"
+    return name
+
+
+def _format_welcome(layout: ClusterLayout, leader: int, access: dict[str, str], *, is_new: bool) -> str:
+    lines = ["", f"Cluster {layout.cluster_name} is ready. Node {leader} is the leader."]
+    lines += [f"  node {node_id}       {address}" for node_id, address in layout.members.items()]
+    lines += [f"  coordinator  {layout.coordinator}", f"  snapshots    {layout.repository}"]
+    lines += [f"  {name:11}  {address}" for name, address in layout.repositories.items()] + [""]
+    if "password" in access:
+        lines += [f"The password of its administrator `{access['user']}`, shown only now: {access['password']}", ""]
+    lines.append("Next, in another terminal:")
+    # This applies to one terminal. The current context may be another cluster, and others may be using it.
+    if _resolve_current_addresses("cluster") != (nodes := ",".join(layout.members.values())):
+        lines.append(f"  export QUIESCE_CLUSTER={nodes}")
+    if _resolve_current_addresses("coordinator") != layout.coordinator:
+        lines.append(f"  export QUIESCE_COORDINATOR={layout.coordinator}")
+    commands = ["nodes", "import examples/world-3.2.49.json.gz --database world" if is_new else "databases"]
+    if len(layout.members) > 1:
+        commands.append("backup")
+    # After a trial restore, the context of the original cluster may have the same addresses, but other credentials.
+    default_context = find_context_by_address(",".join(layout.addresses))
+    is_shadowed = default_context is not None and default_context[0] != access["context"]
+    option = f" --context {access['context']}" if is_shadowed else ""
+    lines += [f"  quiesce {command}{option}" for command in commands]
+    lines += ["", "Press Ctrl-C here to stop all processes."]
+    return "\n".join(lines)
+
+
+def _resolve_current_addresses(option_name: str) -> str:
+    """Return the addresses that other commands use now."""
+    return resolve_addresses(click.get_current_context(), option_name)
+
+
+def check_addresses_free(layout: ClusterLayout, metrics_port: int | None = None) -> None:
+    """Check that all addresses are free and different, with those for metrics.
+
+    Raises:
+        AddressInUse: an address is in use, or does not belong to this machine.
+    """
+    addresses = [*layout.addresses, *map(to_internal_address, layout.members.values())]
+    if metrics_port:
+        addresses += [build_metrics_address(layout, metrics_port, node_id) for node_id in (0, *layout.members)]
+    with contextlib.ExitStack() as sockets:
+        for address in addresses:
+            sockets.enter_context(open_listening_socket(address))
+
+
+def build_metrics_address(layout: ClusterLayout, metrics_port: int, node_id: int) -> str:
+    """Return where a node serves its metrics; number 0: the coordinator."""
+    return join_address(split_address(layout.coordinator)[0], metrics_port + node_id)
+
+
+READY_TIMEOUT_S = 60.0
+_POLL_INTERVAL_S = 0.2
+
+
+async def wait_until_ready(layout: ClusterLayout) -> int:
+    """Wait until the coordinator answers and every remaining node serves. Return the leader's id.
+
+    Raises:
+        PeersUnreachable: this took longer than READY_TIMEOUT_S.
+    """
+    try:
+        async with asyncio.timeout(READY_TIMEOUT_S):
+            leader = await _wait_for_nodes(layout)
+            await _wait_for_coordinator(layout)
+    except TimeoutError:
+        raise reasons.peers_unreachable(members=", ".join(layout.addresses), seconds=f"{READY_TIMEOUT_S:g}") from None
+    return leader
+
+
+async def _wait_for_nodes(layout: ClusterLayout) -> int:
+    async with _connect_nodes(layout, _POLL_INTERVAL_S * 10) as client:
+        while True:
+            with contextlib.suppress(QuiesceError):
+                statuses = to_status_protos(await client.admin.statuses())
+                serving = {
+                    status.node_id: status
+                    for _, status in statuses
+                    if isinstance(status, NodeStatus) and _is_node_ready(status)
+                }
+                leaders = [node for node, status in serving.items() if status.role == NodeRole.NODE_ROLE_LEADER]
+                # Some of the nodes that `quiesce up` started may have been removed from the cluster since.
+                removed_ids = (await client.admin.members()).removed_node_ids
+                # The cluster must keep running, so that a damaged node can be repaired or replaced.
+                lost_ids = {
+                    member.node_id
+                    for member, status in statuses
+                    if is_error(status, reasons.awaiting_replacement, reasons.node_repairing)
+                }
+                if leaders and layout.members.keys() - {*removed_ids, *lost_ids} <= serving.keys():
+                    return leaders[0]
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def _is_node_ready(status: NodeStatus) -> bool:
+    # A replica may start drained, under a lease from before the restart. It is ready, because the lease will end.
+    # A diverged replica is drained until its repair, which needs the running cluster.
+    is_drained = status.HasField("lease") or status.serving == ServingState.SERVING_STATE_DRAINED
+    return status.serving == ServingState.SERVING_STATE_SERVING or is_drained
+
+
+async def _wait_for_coordinator(layout: ClusterLayout) -> None:
+    async with AsyncCoordinator(
+        layout.coordinator, timeout=_POLL_INTERVAL_S * 10, **get_daemon_credentials()
+    ) as coordinator:
+        while True:
+            with contextlib.suppress(QuiesceError):
+                await coordinator.backups.list(limit=1)
+                return
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+
+def build_daemon_commands(
+    directory: Path, layout: ClusterLayout, metrics_port: int | None = None, certificates: Path | None = None
+) -> dict[str, list[str]]:
+    """Return the command line of each process by its name. Metrics use `metrics_port` and the next ports."""
+
+    def build_shared_arguments(name: str, port_offset: int) -> list[str]:
+        metrics = ["--metrics", build_metrics_address(layout, metrics_port, port_offset)] if metrics_port else []
+        return [*metrics, *(["--certificates", str(certificates / name)] if certificates else ["--insecure"])]
+
+    members = ",".join(f"{node_id}={address}" for node_id, address in layout.members.items())
+    children = {}
+    for node_id, address in layout.members.items():
+        name = f"node-{node_id}"
+        node_arguments = ["--node-id", str(node_id), "--data", str(directory / name), "--listen", address]
+        cluster_arguments = ["--members", members, "--cluster-name", layout.cluster_name]
+        children[name] = [
+            *QUIESCE_COMMAND,
+            "node",
+            *node_arguments,
+            *cluster_arguments,
+            # The nodes share a disk, and often live for minutes.
+            *("--disk-ballast", "16MiB"),
+            *build_shared_arguments(name, node_id),
+        ]
+    cluster_addresses = ",".join(layout.members.values())
+    children[COORDINATOR] = [
+        *QUIESCE_COMMAND,
+        "coordinator",
+        *("--listen", layout.coordinator, "--cluster", cluster_addresses, "--repository", layout.repository),
+        *(["--repositories", ",".join(map("=".join, layout.repositories.items()))] if layout.repositories else []),
+        *("--drill-directory", str(directory / "drills")),
+        *("--spool-directory", str(directory / "spool")),
+        *build_shared_arguments(COORDINATOR, 0),
+    ]
+    return children

@@ -1,0 +1,307 @@
+"""quiesce export."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import IO, Any, TypeVar
+
+import click
+
+from quiesce import reasons
+from quiesce.client import AsyncClient
+from quiesce.client.loop_thread import run_coroutine
+from quiesce.records.schema import Schema
+from quiesce.text import escape_to_single_line, format_amount, format_size
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.parquet.datasets import select_datasets
+from quiesce_cli.parquet.destination import ExportDestination
+from quiesce_cli.parquet.exporter import DatasetReport, ParquetManifest, export_parquet, require_pyarrow
+from quiesce_cli.terminal.completion import complete_databases, complete_files
+from quiesce_cli.terminal.options import LONG_TIMEOUT_S, cluster_option, find_credentials
+from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
+from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
+from quiesce_cli.terminal.source.options import add_point_options, add_source_options
+from quiesce_cli.terminal.source.point import OpenedPoint, Source, print_point
+from quiesce_cli.terminal.source.routes import open_point
+from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_core.base.paths import is_bucket_address, parse_repository_address
+from quiesce_core.orientdb import (
+    ExportOptions,
+    ExportProgress,
+    ExportReport,
+    build_export_path,
+    export_database,
+    parse_export_options,
+)
+from quiesce_core.orientdb.options import SECTIONS, parse_name_list
+from quiesce_core.records.scans import ExportClient, PointExportClient
+
+_SECTIONS = tuple(name.replace("_", "-") for name in SECTIONS)
+
+Report = TypeVar("Report")
+
+
+@click.command(name="export")
+@click.argument("name", shell_complete=complete_databases)
+@click.argument("file", required=False, default="", shell_complete=complete_files)
+@click.option(
+    "--format", "file_format", type=click.Choice(["json", "parquet"]), default="json",
+    help="OrientDB's JSON (default), or Parquet.",
+)  # fmt: skip
+@click.option("--only", metavar="SECTIONS", help=f"Export only these of {', '.join(_SECTIONS)}.")
+@click.option("--without", metavar="SECTIONS", help="Export all sections except these.")
+@add_option_flags(ExportOptions)
+@click.option(
+    "--admin-password-file", type=click.File(), cls=AdvancedOption, metavar="FILE",
+    help="With --security: if the database has no users, add the user `admin` with the password in this file.",
+)  # fmt: skip
+@click.option("--plain", is_flag=True, help="Do not compress.")
+@click.option("--overwrite", is_flag=True, help="Replace an existing export.")
+@click.option("--snapshot", metavar="ID", help="Export from this snapshot, or `latest`.")
+@add_point_options
+@add_source_options
+@cluster_option
+@pass_output
+def run_export(
+    output: Output,
+    /,
+    name: str,
+    file: str,
+    file_format: str,
+    overwrite: bool,
+    cluster: str,
+    plain: bool,
+    snapshot: str | None,
+    targets: list[RecoveryTarget],
+    source: Source,
+    **flag_values: Any,
+) -> None:
+    """Export a database in OrientDB's format, or as Parquet.
+
+    $ quiesce export shop shop.json.gz
+
+    The export has the database NAME as it was at one moment. Writes continue. FILE is NAME.json.gz by default, and `-`
+    is standard output. For Parquet, FILE is a directory or a bucket's address.
+    """
+    exported = _ExportedDatabase(name, cluster, source.select_optional(snapshot, *targets))
+    options = build_export_options(**flag_values)
+    if file_format == "json":
+        if file.lower().endswith(".parquet"):
+            raise click.UsageError(f"{file} would contain JSON. Add --format parquet, or choose another name.")
+        if is_bucket_address(file):
+            raise click.UsageError("Only Parquet is written to a bucket. Add --format parquet, or name a file.")
+        _export_json(output, exported, file, options, gzip=not plain, overwrite=overwrite)
+        return
+    if plain or replace(options, include_classes=None, exclude_classes=frozenset()) != ExportOptions():
+        raise click.UsageError("Only --include-class and --exclude-class change the content of a Parquet export.")
+    if file in ("", "-"):
+        raise click.UsageError("Parquet needs a directory, or an address such as s3://BUCKET/PREFIX.")
+    _export_parquet(output, exported, file, options, overwrite=overwrite)
+
+
+@dataclass(frozen=True, slots=True)
+class _ExportedDatabase:
+    """The database to export: in the cluster, or at the recovery point `past`."""
+
+    database: str
+    cluster: str
+    past: Source | None = None
+
+    def open_point(self, output: Output, stack: ExitStack) -> OpenedPoint | None:
+        if self.past is None:
+            return None
+        opened = stack.enter_context(open_point(self.past, self.database))
+        print_point(output, opened.point)
+        if opened.is_encrypted:
+            output.print_message("Warning: the snapshot is encrypted, but the export is not.", unencrypted=True)
+        return opened
+
+    async def export_from_cluster(self, export: Callable[[ExportClient], Awaitable[Report]]) -> Report:
+        async with AsyncClient(
+            self.cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(self.cluster)
+        ) as client:
+            return await export(client.raw)
+
+
+def export_with_defaults(output: Output, cluster: str, database: str, file: Path, *, gzip: bool) -> None:
+    """Export a database of the running cluster to a new file, and show the progress and the report."""
+    source = _ExportedDatabase(database, cluster)
+    _export_json(output, source, str(file), build_export_options(), gzip=gzip, overwrite=False)
+
+
+def _export_json(
+    output: Output, source: _ExportedDatabase, file: str, options: ExportOptions, *, gzip: bool, overwrite: bool
+) -> None:
+    target: Path | int = build_export_path(file, source.database, gzip=gzip)
+    if file == "-":
+        if sys.stdout is None:
+            raise click.UsageError("Standard output is closed.")
+        target, file = sys.stdout.fileno(), "standard output"
+        if gzip and os.isatty(target):
+            raise click.UsageError("Compressed data is not written to a terminal. Use --plain, or redirect the output.")
+        output = output.redirect_to_stderr()
+    for ignored_option in options.without_effect:
+        output.print_message(f"No effect: {ignored_option}.")
+    with ExitStack() as stack:
+        printer = ExportProgressPrinter(output, stack, file or str(target), options)
+
+        async def export(client: ExportClient) -> ExportReport:
+            return await export_database(
+                client, source.database, target, options=options, gzip=gzip, overwrite=overwrite, progress=printer
+            )
+
+        if opened := source.open_point(output, stack):
+            report = run_coroutine(export(PointExportClient(opened.database, opened.snapshot.log_position.index)))
+        else:
+            report = run_coroutine(source.export_from_cluster(export))
+    output.print_message("Export of database completed.")
+    _print_export_report(output, report)
+
+
+def _export_parquet(
+    output: Output, source: _ExportedDatabase, address: str, options: ExportOptions, *, overwrite: bool
+) -> None:
+    require_pyarrow()
+    destination = ExportDestination(parse_repository_address(address), overwrite=overwrite)
+    with ExitStack() as stack:
+        opened = source.open_point(output, stack)
+        progress = StagedProgress(output, stack)
+
+        async def export(client: ExportClient) -> ParquetManifest:
+            return await export_parquet(
+                client,
+                source.database,
+                destination,
+                include_classes=options.include_classes,
+                exclude_classes=options.exclude_classes,
+                source=opened.identify() if opened else None,
+                on_progress=lambda done, total: progress.show_stage("Export", done, total, "records"),
+            )
+
+        if opened:
+            schema = Schema(opened.database.definition)
+            datasets = select_datasets(schema, options.include_classes, options.exclude_classes)
+            cluster_ids = {cluster_id for dataset in datasets for cluster_id in dataset.cluster_ids}
+            manifest = run_coroutine(
+                export(PointExportClient(opened.database, opened.snapshot.log_position.index, cluster_ids))
+            )
+        else:
+            manifest = run_coroutine(source.export_from_cluster(export))
+    summary = (
+        f"{format_amount(manifest.records, 'records')} as of log index {manifest.index}, "
+        f"{format_size(manifest.bytes)}, in {format_amount(len(manifest.datasets), 'datasets')} "
+        f"below {destination.location}"
+    )
+    notes = (f"Note: {note}." for dataset in manifest.datasets for note in _list_dataset_notes(dataset))
+    text = "\n".join(map(escape_to_single_line, (summary, *notes)))
+    output.print_result(manifest, text, location=str(destination.location))
+
+
+def _list_dataset_notes(dataset: DatasetReport) -> Iterator[str]:
+    """Yield what a reader of the files would not expect."""
+    name = dataset.class_name
+    if name not in (None, dataset.directory):
+        yield f"class `{name}` is in the directory {dataset.directory}"
+    for property_name, column in dataset.renamed_columns.items():
+        yield f"property `{name}.{property_name}` is in the column `{column}`"
+    for property_name, count in dataset.unfit_values.items():
+        yield f"`_json` has {format_amount(count, 'values')} of `{name}.{property_name}` that did not fit the column"
+    if count := dataset.properties_without_column:
+        yield f"class `{name}` has too many properties for columns, so `_json` has {count:,} of them"
+    if count := dataset.invalid_documents:
+        yield f"{dataset.directory} has {format_amount(count, 'documents')} with invalid JSON, as base64 in `_json`"
+
+
+def build_export_options(
+    *,
+    options: str = "",
+    only: str | None = None,
+    without: str | None = None,
+    admin_password_file: IO[str] | None = None,
+    **flags: Any,
+) -> ExportOptions:
+    """Return the export options of a command line. Flags override options in OrientDB's syntax.
+
+    Raises:
+        InvalidOption: an option is unknown, or its value is invalid.
+    """
+    export_options = apply_flags(parse_export_options(options), flags)
+    sections: dict[str, Any] = {}
+    if only is not None:
+        sections = dict.fromkeys(SECTIONS, False) | dict.fromkeys(_parse_sections("--only", only), True)
+    if without is not None:
+        sections |= dict.fromkeys(_parse_sections("--without", without), False)
+    if admin_password_file:
+        sections["admin_password"] = admin_password_file.read().rstrip("\r\n")
+    return replace(export_options, **sections)
+
+
+def _parse_sections(option: str, text: str) -> list[str]:
+    try:
+        names = parse_name_list(text.lower())
+    except ValueError as error:
+        raise reasons.invalid_option(option=option, detail=error) from None
+    if unknown := sorted(names - set(_SECTIONS)):
+        raise reasons.invalid_option(option=f"{option} {unknown[0]}", detail=f"the sections are {', '.join(_SECTIONS)}")
+    return [name.replace("-", "_") for name in names]
+
+
+def format_progress_dots(records: int) -> str:
+    """Return the dots that OrientDB prints for a record cluster: one for each tenth of its records, none up to ten."""
+    step = records // 10
+    return "." * ((records + 1) // step - 1 // step) if records > 10 else ""
+
+
+class ExportProgressPrinter(ExportProgress):
+    """Prints the lines of OrientDB's manual, and shows a progress bar."""
+
+    def __init__(self, output: Output, stack: ExitStack, file: str, options: ExportOptions) -> None:
+        self._output = output
+        self._file = file
+        self._options = options
+        self._progress = StagedProgress(output, stack)
+        self._total_records = 0
+
+    def on_scan_started(self, records: int) -> None:
+        """Print the first lines."""
+        self._total_records = records
+        options = self._options
+        self._output.print_message(f"Exporting current database to: {self._file}...")
+        if not self._output.json:
+            self._output.print_message("")
+        # In OrientDB, the dictionary is a manual index.
+        parts = {"database info": options.info, "dictionary": options.manual_indexes, "schema": options.schema}
+        for part, exported in parts.items():
+            if exported:
+                self._output.print_message(f"Exporting {part}...OK")
+        if options.records:
+            self._output.print_message("Exporting clusters...")
+
+    def on_records_written(self, records: int) -> None:
+        """Move the progress bar. Without a terminal, the lines of OrientDB's manual are the progress."""
+        if self._output.animated:
+            self._progress.show_stage("Export", records, self._total_records, "records")
+
+    def on_cluster_done(self, name: str, records: int) -> None:
+        """Print the line about a finished record cluster."""
+        text = f"- Exporting cluster '{name}' (records={records}) -> {format_progress_dots(records)}OK"
+        self._output.print_message(text, cluster=name, records=records)
+
+
+def _print_export_report(output: Output, report: ExportReport) -> None:
+    json_form = asdict(report) | {"file": str(report.file.absolute()) if report.file else None}
+    summary = (
+        f"{format_amount(report.records, 'records')} as of log index {report.index}, "
+        f"{format_size(report.bytes_out)}, in {report.file or 'standard output'}"
+    )
+    lines = [summary]
+    if report.left_out:
+        by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report.left_out.items())
+        lines.append(f"Not exported: {format_amount(sum(report.left_out.values()), 'records')}, {by_cluster}.")
+    lines += [f"Note: {note}." for note in report.notes]
+    output.print_result(json_form, "\n".join(lines))

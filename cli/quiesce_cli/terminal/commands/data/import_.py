@@ -1,0 +1,440 @@
+"""quiesce import: in this process, or with `--via-coordinator` in a coordinator.
+
+The output has OrientDB's lines, a progress bar, and a report.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import signal
+import sys
+from collections.abc import Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+from tempfile import TemporaryFile, gettempdir
+from typing import IO, Any, TypeVar
+
+import click
+import msgspec
+
+from quiesce import models
+from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.client.loop_thread import run_coroutine
+from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
+from quiesce.text import format_amount
+from quiesce.v1.orientdb_pb2 import ImportSettings
+from quiesce_cli.terminal.completion import complete_databases
+from quiesce_cli.terminal.options import (
+    LONG_TIMEOUT_S,
+    TIMEOUT_S,
+    MutatingCommand,
+    cluster_option,
+    coordinator_option,
+    find_credentials,
+)
+from quiesce_cli.terminal.orientdb_options import add_option_flags, apply_flags
+from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
+from quiesce_core.base.durable_files import build_write_error, fsync
+from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
+from quiesce_core.orientdb import (
+    ImportOptions,
+    ImportProgress,
+    ImportReport,
+    KeyConflict,
+    OnError,
+    SkippedRecord,
+    import_database,
+    parse_import_options,
+)
+from quiesce_core.orientdb.options import list_declared_options
+
+# A dry run does not need the cluster.
+DRY_RUN_TIMEOUT_S = 1.0
+MAX_LISTED = 10
+
+
+class SkippedRecordsFile:
+    """A list of skipped records, one JSON object per line: section, record, byte, reason. Raises FileUnusable."""
+
+    def __init__(self, path: Path, stack: ExitStack) -> None:
+        self._path = path
+        try:
+            self._file = stack.enter_context(path.open("wb"))
+        except OSError as error:
+            raise FileUnusable(file=path, detail=error.strerror or error) from error
+        stack.callback(self._sync)
+
+    def _sync(self) -> None:
+        try:
+            self._file.flush()
+            # The user may have named a pipe or a terminal.
+            if self._path.is_file():
+                fsync(self._path)
+                fsync(self._path.resolve().parent)
+        except OSError as error:
+            raise build_write_error(self._path, error) from error
+
+    def write_record(self, skipped_record: dict[str, Any]) -> None:
+        """Write one line."""
+        try:
+            self._file.write(msgspec.json.encode(skipped_record) + b"\n")
+        except OSError as error:
+            raise FileUnusable(file=self._path, detail=error.strerror or error) from error
+
+
+class ImportProgressPrinter(ImportProgress):
+    """Prints the lines of OrientDB's manual, and shows a progress bar."""
+
+    def __init__(
+        self, output: Output, stack: ExitStack, file: Path, skipped_file: SkippedRecordsFile | None = None
+    ) -> None:
+        self._output = output
+        self._file = file
+        self._skipped_file = skipped_file
+        self._importing = False
+        self._progress = StagedProgress(output, stack)
+
+    def on_survey_progress(self, fraction: float) -> None:
+        """Show the progress of the first check of the file."""
+        self._show_read_progress("Check", fraction)
+
+    def on_check_progress(self, fraction: float) -> None:
+        """Show the progress of the second check, which reads keys and links."""
+        self._show_read_progress("Check keys and links", fraction)
+
+    def _show_read_progress(self, title: str, fraction: float) -> None:
+        size = self._file.stat().st_size
+        self._progress.show_stage(title, round(fraction * size), size, "bytes")
+
+    def on_key_conflict(self, conflict: KeyConflict) -> None:
+        """Report two records with the same key."""
+        self._output.print_message(f"Duplicate key: {conflict}", shared_key=asdict(conflict))
+
+    def on_record_skipped(self, skipped: SkippedRecord) -> None:
+        """Report a skipped record."""
+        if self._skipped_file is not None:
+            self._skipped_file.write_record(asdict(skipped))
+        if self._output.json:
+            self._output.print_message(f"Skipped: {skipped.record} {skipped.reason}", skipped=asdict(skipped))
+
+    def on_records_written(self, records: int, total: int) -> None:
+        """Move the progress bar."""
+        self._announce_import_once()
+        self._progress.show_stage("Import", records, total, "records")
+
+    def on_cluster_done(self, name: str, records: int) -> None:
+        """Print OrientDB's line about a finished record cluster."""
+        self._announce_import_once()
+        text = f"- Imported records into the cluster '{name}': {records} records"
+        self._output.print_message(text, cluster=name, records=records)
+
+    def _announce_import_once(self) -> None:
+        if not self._importing:
+            self._importing = True
+            self._progress.close()
+            self._output.print_message("Importing records...")
+
+
+def import_report_to_json(report: ImportReport) -> dict[str, Any]:
+    """Return the report of an import in its JSON form."""
+    json_form = asdict(replace(report, error=None))
+    json_form["error"] = report.error.reason if report.error else None
+    json_form["dangling_listed"] = [str(link) for link in report.dangling_listed]
+    return json_form
+
+
+def print_import_report(output: Output, report: dict[str, Any]) -> None:
+    """Print the report of an import."""
+    output.print_result(report, "\n".join(_format_report_lines(report)))
+
+
+def _format_report_lines(report: dict[str, Any]) -> list[str]:
+    outcome = "has the records of the file" if report["merged"] else "is imported"
+    if report["dry_run"]:
+        outcome = "would get the records of the file" if report["merged"] else "would be imported"
+    if report["error"]:
+        outcome = "cannot be imported"
+    summary = (
+        f"Database `{report['database']}` {outcome}: {format_amount(report['records'], 'records')} in "
+        f"{format_amount(len(report['clusters']), 'clusters')}, "
+        f"{format_amount(report['classes'], 'classes')}, {format_amount(report['indexes'], 'indexes')}. "
+        f"{format_amount(report['links'], 'links')} resolved."
+    )
+    lines = [summary]
+    if report["left_out"]:
+        by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report["left_out"].items())
+        count, engine_records = sum(report["left_out"].values()), report["engine_records"]
+        records = "internal records of OrientDB" if engine_records == count else "records of the file"
+        lines.append(
+            f"{count:,} {records} {'would not be' if report['dry_run'] else 'were not'} imported: {by_cluster}"
+            f"{f'; {engine_records:,} of them are internal records of OrientDB' if 0 < engine_records < count else ''}."
+        )
+    if report["moved_clusters"]:
+        moved = ", ".join(f"{old} to {new}" for old, new in list(report["moved_clusters"].items())[:MAX_LISTED])
+        lines.append(f"Record ids and the links to them have changed: clusters {moved}.")
+    if report["duplicate_keys"]:
+        lines.append(f"Keys of unique indexes with two records: {report['duplicate_keys']:,}.")
+    if report["skipped"]:
+        lines.append(f"{format_amount(report['skipped'], 'records')} skipped:")
+        listed = report["skipped_listed"][:MAX_LISTED]
+        lines += [f"  {record['record']} at byte {record['byte']}: {record['reason']}" for record in listed]
+    if report["dangling"]:
+        lines.append(
+            f"{format_amount(report['dangling'], 'dangling links')} kept (the file does not contain their targets):"
+        )
+        lines += [f"  {link}" for link in report["dangling_listed"][:MAX_LISTED]]
+        if report["dangling"] > MAX_LISTED:
+            lines.append(f"  ... ({len(report['dangling_listed']):,} of them with --output json)")
+    if report["unmaintained_indexes"]:
+        lines.append(f"Indexes kept as definitions only: {', '.join(report['unmaintained_indexes'])}.")
+    if report["fragile_values"]:
+        lines.append("Values that Quiesce keeps, but OrientDB's own import does not:")
+        lines += [f"  {description}: {count:,}" for description, count in report["fragile_values"].items()]
+    return lines + [f"Note: {note}." for note in report["notes"]]
+
+
+_CHUNK_BYTES = 1 << 20
+
+
+@contextmanager
+def spool_stdin_to_file() -> Iterator[Path]:
+    """Copy standard input to a temporary file, because an import reads its file several times.
+
+    The file has no name, so it disappears with this process. Errors name standard input instead.
+
+    Raises:
+        FileUnusable: the disk has too little free space, or standard input cannot be read.
+    """
+    # Python has no `stdin` if it was closed, as by `<&-`.
+    if sys.stdin is None or sys.stdin.buffer.isatty():
+        raise click.UsageError("Standard input is a terminal or closed. Redirect a file to it.")
+    with TemporaryFile(prefix="quiesce-import-") as file:
+        path = Path(f"/proc/self/fd/{file.fileno()}")
+        try:
+            _copy_input(sys.stdin.buffer, file)
+            yield path
+        except QuiesceError as error:
+            raise error.replace_in_fields(str(path), "standard input") from error
+
+
+def _copy_input(source: IO[bytes], file: IO[bytes]) -> None:
+    try:
+        while data := source.read(_CHUNK_BYTES):
+            _check_free_space(file)
+            file.write(data)
+        file.flush()
+    except OSError as error:
+        detail = f"{error.strerror or error}"
+        if error.errno == errno.ENOSPC:
+            detail = f"the disk of {gettempdir()} is full; set TMPDIR to a directory with more space, or import a file"
+        raise FileUnusable(file="standard input", detail=detail) from error
+
+
+def _check_free_space(file: IO[bytes]) -> None:
+    if read_free_bytes(file.fileno()) < compute_default_reserve_bytes(file.fileno()):
+        raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+Result = TypeVar("Result")
+
+
+@click.command(name="import", cls=MutatingCommand)
+@click.argument("file", type=click.Path(path_type=Path))
+@click.option(
+    "--database", required=True, metavar="NAME", shell_complete=complete_databases,
+    help="Name of the new database. With --merge: of an existing one.",
+)  # fmt: skip
+@add_option_flags(ImportOptions)
+@click.option(
+    "--skipped",
+    "skipped_path",
+    type=click.Path(path_type=Path),
+    metavar="FILE",
+    help="With --on-error=skip: list the skipped records in this file.",
+)
+# The console's IMPORT DATABASE uses this option.
+@click.option("--replace-empty", is_flag=True, hidden=True)
+@click.option("--via-coordinator", is_flag=True, help="Send the file to a coordinator, which imports it.")
+@coordinator_option
+@cluster_option
+@pass_output
+def run_import(
+    output: Output,
+    /,
+    file: Path,
+    database: str,
+    skipped_path: Path | None,
+    via_coordinator: bool,
+    coordinator: str,
+    cluster: str,
+    **flag_values: Any,
+) -> None:
+    """Import a database from OrientDB's export format.
+
+    $ quiesce import shop.json.gz --database shop
+
+    FILE may be compressed. If FILE is `-`, the export comes from standard input. The database becomes visible after all
+    records are imported and checked.
+    """
+    options = build_import_options(**flag_values)
+    if skipped_path is not None and options.on_error != OnError.SKIP:
+        raise click.UsageError("--skipped needs --on-error=skip.")
+    for ignored_option in options.without_effect:
+        output.print_message(f"No effect: {ignored_option}.")
+    with ExitStack() as files:
+        skipped_file = SkippedRecordsFile(skipped_path, files) if skipped_path is not None else None
+        if str(file) == "-":
+            output.print_message("Reading standard input...")
+            file = files.enter_context(spool_stdin_to_file())
+        if via_coordinator:
+            run_cancellable(import_via_coordinator(coordinator, file, database, options, output, skipped_file))
+        else:
+            import_in_process(cluster, file, database, options, output, skipped_file)
+
+
+def import_in_process(
+    cluster: str,
+    file: Path,
+    database: str,
+    options: ImportOptions,
+    output: Output,
+    skipped_file: SkippedRecordsFile | None = None,
+) -> None:
+    """Import a file, and show the progress and the report."""
+    with ExitStack() as bars:
+        printer = ImportProgressPrinter(output, bars, file, skipped_file)
+        try:
+            report = run_cancellable(_import_locally(cluster, file, database, options, output, printer))
+        except KeyboardInterrupt:
+            output.print_message(f"Interrupted. {_describe_interrupted_import(printer.published, database)}")
+            raise
+    print_import_report(output, import_report_to_json(report))
+    if report.error:
+        raise report.error
+
+
+def _describe_interrupted_import(published: bool | None, database: str) -> str:
+    if published is None:
+        return (
+            "The import may be complete. Check this before you repeat it: `quiesce databases discard-import "
+            f"{database}` removes an unfinished import, but not a complete one."
+        )
+    return f"The import into `{database}` is complete." if published else "Nothing was imported."
+
+
+def build_import_options(*, options: str = "", replace_empty: bool = False, **flags: Any) -> ImportOptions:
+    """Return the import options of a command line. Flags override options in OrientDB's syntax.
+
+    Raises:
+        InvalidOption: an option is unknown, or its value is invalid.
+    """
+    return replace(apply_flags(parse_import_options(options), flags), replace_empty=replace_empty)
+
+
+def run_cancellable(coroutine: Coroutine[Any, Any, Result]) -> Result:
+    """Run a coroutine to its end. SIGTERM cancels it as Ctrl-C does, so that an unfinished import is removed."""
+
+    async def run_with_sigterm_handler() -> Result:
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - the runner makes one
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        return await coroutine
+
+    try:
+        return run_coroutine(run_with_sigterm_handler())
+    except asyncio.CancelledError:
+        raise KeyboardInterrupt from None
+
+
+async def _import_locally(
+    cluster: str, file: Path, database: str, options: ImportOptions, output: Output, progress: ImportProgress
+) -> ImportReport:
+    file_only = options.dry_run and not options.merge
+    try:
+        async with AsyncClient(
+            cluster,
+            timeout=DRY_RUN_TIMEOUT_S if file_only else TIMEOUT_S,
+            follow_primary=False,
+            **find_credentials(cluster),
+        ) as client:
+            await client.raw.list_databases()
+    except (Unavailable, DeadlineExceeded):
+        if not file_only:
+            raise
+        output.print_message(
+            f"No node answers, so only the file is checked, and not whether database `{database}` exists."
+        )
+        return await import_database(None, file, database, options, progress=progress)
+    async with AsyncClient(
+        cluster, timeout=LONG_TIMEOUT_S, follow_primary=False, **find_credentials(cluster)
+    ) as client:
+        return await import_database(client, file, database, options, progress=progress)
+
+
+def import_options_to_message(options: ImportOptions) -> ImportSettings:
+    """Return the import options as a message, whose fields have the same names."""
+    values = {name: getattr(options, name) for name in ImportSettings.DESCRIPTOR.fields_by_name}
+    lists = {name: sorted(value) for name, value in values.items() if isinstance(value, frozenset)}
+    return ImportSettings(**values | lists)
+
+
+def import_options_from_message(settings: ImportSettings) -> ImportOptions:
+    """Return the options that `import_options_to_message` has encoded. Absent fields get their defaults.
+
+    Raises:
+        InvalidRequest: a text is invalid.
+    """
+    parsers = {name: spec.parse for name, _, spec in list_declared_options(ImportOptions)}
+    values: dict[str, Any] = {}
+    for field, value in settings.ListFields():
+        try:
+            values[field.name] = parsers[field.name](value) if isinstance(value, str) else value
+        except ValueError as error:
+            raise InvalidRequest(detail=f"{field.name}: {error}") from None
+    lists = {name: frozenset(value) for name, value in values.items() if not isinstance(value, bool | str)}
+    return ImportOptions(**values | lists)
+
+
+async def import_via_coordinator(
+    coordinator: str,
+    file: Path,
+    database: str,
+    options: ImportOptions,
+    output: Output,
+    skipped_file: SkippedRecordsFile | None,
+) -> None:
+    """Send the file, and show the progress of the import and its report."""
+    received_report = bytearray()
+
+    def show_response(answer: models.ImportResponse) -> None:
+        response = answer.proto
+        match response.WhichOneof("event"):
+            case "received":
+                progress.show_stage("Send", response.received, file.stat().st_size, "bytes")
+            case "progress":
+                stage = response.progress
+                progress.show_stage(stage.title, stage.done, stage.total or None, stage.unit)
+            case "message":
+                details = msgspec.json.decode(response.message.facts, type=dict[str, Any])
+                if "skipped" in details and skipped_file is not None:
+                    skipped_file.write_record(details["skipped"])
+                if "skipped" not in details or output.json:
+                    output.print_message(response.message.text, **details)
+            case "report":
+                received_report.extend(response.report)
+
+    settings = {field.name: value for field, value in import_options_to_message(options).ListFields()}
+    try:
+        with ExitStack() as bars:
+            progress = StagedProgress(output, bars)
+            async with AsyncCoordinator(coordinator, **find_credentials(coordinator)) as client:
+                report = await client.orientdb_files.import_file(file, database, on_progress=show_response, **settings)
+    except QuiesceError:
+        # A dry run reports first, and then fails as the import would. A lost connection may have cut the report.
+        with suppress(msgspec.DecodeError):
+            print_import_report(output, msgspec.json.decode(received_report, type=dict[str, Any]))
+        raise
+    print_import_report(output, report)

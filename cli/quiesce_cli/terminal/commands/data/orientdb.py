@@ -1,0 +1,61 @@
+"""quiesce databases diff-exports: compares export files without a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import asdict
+from pathlib import Path
+
+import click
+
+from quiesce import reasons
+from quiesce.text import format_amount
+from quiesce_cli.terminal.options import count_option
+from quiesce_cli.terminal.output import Output, pass_output
+
+
+@click.command("diff-exports")
+@click.argument("left", type=click.Path(path_type=Path))
+@click.argument("right", type=click.Path(path_type=Path))
+@click.option("--ignore-versions", is_flag=True, help="Ignore versions of records, which OrientDB's import changes.")
+@count_option("--limit", type=click.IntRange(min=0), default=100, help="Maximum number of differences to show. 0: all.")
+@pass_output
+def diff_export_files(output: Output, left: Path, right: Path, ignore_versions: bool, limit: int) -> None:
+    """Compare two files in OrientDB's export format. No cluster is needed.
+
+    $ quiesce databases diff-exports before.json.gz after.json.gz
+
+    The command compares all records and definitions. The order of fields and of sets is ignored. Types, digits of
+    numbers and everything else must be equal. The files may have any size, and may come from any program. Internal
+    records of OrientDB are ignored.
+    """
+    # Imported here, so that the other commands of `databases` start quickly.
+    from quiesce_core.orientdb import Differences, compare_exports
+    from quiesce_core.records.differences import Difference
+
+    printed_count = 0
+
+    def print_difference(difference: Difference) -> None:
+        nonlocal printed_count
+        if limit == 0 or printed_count < limit:
+            printed_count += 1
+            fields = asdict(difference)
+            # Scripts read the kind as `what`.
+            output.print_item("difference", {"what": fields.pop("kind"), **fields}, str(difference))
+
+    differences = compare_exports(
+        left, right, versions=not ignore_versions, differences=Differences(on_difference=print_difference)
+    )
+    json_form = {
+        "equal_records": differences.equal_records,
+        "differences": differences.count,
+        "by_what": differences.counts_by_kind,
+    }
+    text = (
+        f"{format_amount(differences.equal_records, 'equal records')}; "
+        f"{format_amount(differences.count, 'differences')}"
+    )
+    if differences.count > printed_count:
+        text += f", {printed_count:,} of them shown"
+    output.print_result(json_form, f"{text}.")
+    if differences:
+        raise reasons.exports_differ(left=left, right=right, count=differences.count)

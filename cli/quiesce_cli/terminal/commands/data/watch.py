@@ -1,0 +1,113 @@
+"""quiesce databases watch: the changes of a database, as they are committed."""
+
+from __future__ import annotations
+
+import base64
+from typing import Any
+
+import click
+
+from quiesce.client.watch import RawWatchedRecord, RawWatchEvent
+from quiesce.records import RecordKind
+from quiesce.records.changes import describe_schema_change, format_statement_id
+from quiesce.text import escape_to_single_line, format_rfc3339, format_size, format_time
+from quiesce_cli.terminal.clients import connect_cluster
+from quiesce_cli.terminal.options import LONG_TIMEOUT_S, cluster_option
+from quiesce_cli.terminal.output import Output, pass_output
+
+_MAX_BODY_CHARACTERS = 200
+
+
+@click.command(name="watch")
+@click.option("--database", required=True, metavar="NAME", help="The database to watch.")
+@click.option("--after", metavar="TOKEN", help="Continue after this token of an earlier watch.  [default: from now on]")
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="End after this many transactions.")
+@cluster_option
+@pass_output
+def watch_database(output: Output, database: str, after: str | None, limit: int | None, cluster: str) -> None:
+    """Print the committed changes of a database, until Ctrl-C.
+
+    $ quiesce databases watch --database shop --output json
+
+    Each transaction comes once, in order, with a token. If a node fails, the watch continues on another one. The change
+    log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.
+    """
+    count, token = 0, None
+    client = connect_cluster(cluster, LONG_TIMEOUT_S)
+    try:
+        for event in client.raw.watch(database, after=after):
+            if token is None:
+                output.print_message(f"Watching after {event.token}", token=str(event.token))
+            if event.change.statement_id:
+                _print_event(output, event)
+                count += 1
+            token = event.token
+            if count == limit:
+                return
+    except BaseException:
+        if token is not None and not output.json:
+            output.print_message(f"To continue, add: --after {token}")
+        raise
+
+
+def _print_event(output: Output, event: RawWatchEvent) -> None:
+    if output.structured:
+        output.print_item("change", _event_to_json(event), "")
+        return
+    user = f" by {event.change.user}" if event.change.user else ""
+    statement = format_statement_id(event.change.statement_id)
+    lines = [f"{format_time(event.change.time_ms)} statement {statement}{user}, token {event.token}"]
+    if event.schema is not None:
+        advice = ": scan again" if event.schema.rescan else ""
+        lines.append(f"  {escape_to_single_line(describe_schema_change(event.schema))}{advice}")
+    is_wide = output.output_format == "wide"
+    lines += [f"  {_describe_record(changed, is_wide=is_wide)}" for changed in event.records]
+    output.print_text("\n".join(lines))
+
+
+def _describe_record(changed: RawWatchedRecord, *, is_wide: bool) -> str:
+    words = [changed.action, str(changed.rid), changed.class_name]
+    if changed.action != "delete":
+        content = _describe_content(changed)
+        if len(content) > _MAX_BODY_CHARACTERS and not is_wide:
+            content = f"{content[:_MAX_BODY_CHARACTERS]}…"
+        words += [f"v{changed.version}", content]
+    return escape_to_single_line(" ".join(filter(None, words)))
+
+
+def _describe_content(changed: RawWatchedRecord) -> str:
+    if (record := changed.record) is not None:
+        is_blob = record.kind is RecordKind.BLOB
+        return f"blob of {format_size(len(record.body))}" if is_blob else record.body.decode(errors="replace")
+    words = []
+    for links in changed.link_change.fields if changed.link_change else ():
+        words += [links.name, *(f"-{link}" for link in links.removed), *(f"+{link}" for link in links.added)]
+    return " ".join(words)
+
+
+def _event_to_json(event: RawWatchEvent) -> dict[str, Any]:
+    return {
+        "token": str(event.token),
+        "position": str(event.token.position),
+        "time_ms": event.change.time_ms,
+        "time": format_rfc3339(event.change.time_ms),
+        "database_id": event.change.database_id,
+        "user": event.change.user,
+        "statement_id": format_statement_id(event.change.statement_id),
+        "records": list(map(_record_to_json, event.records)),
+        "rescan": event.change.schema.rescan,
+        "schema": event.schema,
+    }
+
+
+def _record_to_json(changed: RawWatchedRecord) -> dict[str, Any]:
+    json_form: dict[str, Any] = {"action": changed.action, "rid": str(changed.rid), "class": changed.class_name or None}
+    if changed.action == "link":
+        vertex = changed.decode()
+        json_form.update(version=vertex.version, added_links=vertex.added_links, removed_links=vertex.removed_links)
+    if (record := changed.record) is None:
+        return json_form
+    if record.kind is RecordKind.BLOB:
+        return {**json_form, "version": record.version, "blob": base64.b64encode(record.body).decode()}
+    # As a text, because not every reader of JSON keeps all digits of a number.
+    return {**json_form, "version": record.version, "body": record.body.decode(errors="replace")}

@@ -1,0 +1,90 @@
+"""Completes names and ids when a user presses Tab.
+
+Each function is the `shell_complete` of arguments and options. The cluster or the coordinator gets half a second to
+answer. Without an answer, nothing is completed and nothing is printed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+
+import click
+from click.shell_completion import CompletionItem
+
+from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.errors import QuiesceError
+from quiesce.rpc.conversion import to_protos
+from quiesce_cli.terminal.options import find_credentials, resolve_addresses
+
+_TIMEOUT_S = 0.5
+
+ShellCompleter = Callable[[click.Context, click.Parameter, str], list[str]]
+
+
+def _make_completer(fetch_candidates: Callable[[click.Context], Awaitable[Iterable[object]]]) -> ShellCompleter:
+    async def fetch_with_timeout(ctx: click.Context) -> list[str]:
+        async with asyncio.timeout(_TIMEOUT_S):
+            return [str(candidate) for candidate in await fetch_candidates(ctx)]
+
+    def complete_prefix(ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+        try:
+            return [candidate for candidate in asyncio.run(fetch_with_timeout(ctx)) if candidate.startswith(incomplete)]
+        except (QuiesceError, TimeoutError):
+            return []
+
+    return complete_prefix
+
+
+def complete_files(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[CompletionItem[str]]:
+    """Let the shell complete the name of a file, for an argument that may also be `-`."""
+    return [CompletionItem(incomplete, type="file")]
+
+
+@_make_completer
+async def complete_databases(ctx: click.Context) -> Iterable[object]:
+    """Complete the name of a database."""
+    addresses = resolve_addresses(ctx, "cluster")
+    async with AsyncClient(addresses, **find_credentials(addresses, ctx)) as client:
+        return [database.name for database in await client.raw.list_databases()]
+
+
+@_make_completer
+async def complete_nodes(ctx: click.Context) -> Iterable[object]:
+    """Complete the id of a node."""
+    addresses = resolve_addresses(ctx, "cluster")
+    async with AsyncClient(addresses, **find_credentials(addresses, ctx)) as client:
+        return [member.node_id for member in (await client.admin.members()).members]
+
+
+@_make_completer
+async def complete_snapshots(ctx: click.Context) -> Iterable[object]:
+    """Complete the id of a snapshot, the newest first."""
+    # Imported here, because the other functions do not need it.
+    from quiesce_core.base.paths import is_repository_name
+    from quiesce_core.repository import RetryLimit, open_repository
+    from quiesce_core.snapshot.manifest import LATEST
+
+    repository = ctx.params.get("repository") or ""
+    if repository and not is_repository_name(repository):
+        snapshot_ids = open_repository(repository, retry_limit=RetryLimit.CALL).list_snapshot_ids()
+        return [LATEST, *sorted(snapshot_ids, reverse=True)]
+    addresses = resolve_addresses(ctx, "coordinator")
+    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
+        return [LATEST, *sorted((summary.id for summary in await coordinator.snapshots.list(repository)), reverse=True)]
+
+
+@_make_completer
+async def complete_jobs(ctx: click.Context) -> Iterable[object]:
+    """Complete the id of a backup, the newest first."""
+    addresses = resolve_addresses(ctx, "coordinator")
+    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as coordinator:
+        return [job.id for job in await coordinator.backups.list()]
+
+
+@_make_completer
+async def complete_policies(ctx: click.Context) -> Iterable[object]:
+    """Complete the name of a policy."""
+    addresses = resolve_addresses(ctx, "coordinator")
+    async with AsyncCoordinator(addresses, **find_credentials(addresses, ctx)) as client:
+        return [policy.spec.name for policy in to_protos(await client.policies.list())]

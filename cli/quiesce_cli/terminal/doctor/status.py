@@ -1,0 +1,104 @@
+"""quiesce status: the conditions of a cluster and its backups, in a few lines."""
+
+from __future__ import annotations
+
+import asyncio
+
+import click
+
+from quiesce.client import AsyncClient
+from quiesce.errors import ExitCode
+from quiesce.records.changes import ChangePosition
+from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
+from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport, StandbyStatus
+from quiesce_cli.terminal.formatting import format_periods
+from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_coordinator.health.conditions import Condition, Severity
+from quiesce_coordinator.health.report import fetch_health
+from quiesce_coordinator.health.state import HealthState
+
+# The JSON form has more.
+_MAX_PERIODS = 7
+
+
+@click.command(name="status")
+@cluster_option
+@coordinator_option
+@pass_output
+def show_status(output: Output, cluster: str, coordinator: str) -> int:
+    """Show whether the cluster and its backups are healthy, and otherwise what to do.
+
+    $ quiesce status
+
+    The doctor, the status page, the metrics and the webhook show the same conditions. The exit code is 0 without
+    errors, and 9 if there are some.
+    """
+    report, _ = asyncio.run(read_health(cluster, coordinator))
+    conditions = list(map(Condition.from_message, report.conditions))
+    lines = [_format_overview(report)] if report.cluster_id else []
+    lines += [_format_standby(report)] if report.replication.role == CLUSTER_ROLE_STANDBY else []
+    lines += _format_archive(report.archive) if report.HasField("archive") else []
+    lines += map(_format_reported_standby, report.standbys)
+    for condition in conditions:
+        lines.append(f"{condition.severity:<8} {escape_to_single_line(condition.summary)}")
+        if condition.detail:
+            lines.append(f"{'':8} {escape_to_single_line(condition.detail)}")
+        lines.append(f"{'':8} -> {condition.remedy}")
+        if condition.command:
+            lines.append(f"{'':11} {condition.command}")
+    if not conditions:
+        lines.append("Healthy.")
+    output.print_result(report, "\n".join(lines))
+    has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
+    return ExitCode.ATTENTION if has_errors else ExitCode.SUCCESS
+
+
+async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:
+    """Return the result of `fetch_health`, with the credentials of the running command."""
+    async with AsyncClient(cluster, name="quiesce status", follow_primary=False, **find_credentials(cluster)) as client:
+        return await fetch_health(client, cluster, coordinator, find_credentials(coordinator), refresh=True)
+
+
+def _format_standby(report: HealthReport) -> str:
+    source, cursor = report.replication.source, report.replication.cursor
+    return (
+        f"Standby of cluster {source.cluster_id} in repository {source.repository}: it has the state of "
+        f"{format_time(cursor.time_ms)}, lag {format_duration(report.standby_lag_ms / 1000)}."
+    )
+
+
+def _format_reported_standby(standby: StandbyStatus) -> str:
+    name = f"Standby {escape_to_single_line(standby.cluster_id)} in repository {standby.repository}"
+    if standby.role != CLUSTER_ROLE_STANDBY:
+        return f"{name}: promoted to primary."
+    return f"{name}: lag {format_duration(standby.lag_ms / 1000)}, reported {format_age(standby.age_ms)}."
+
+
+def _format_archive(archive: ArchiveStatus) -> list[str]:
+    """Return the lag, and the newest parts of the recovery window with the gaps between them."""
+    lines = [f"Continuous backup of policy {archive.policy}: {_format_progress(archive)}."]
+    lines += format_periods(archive.periods[-_MAX_PERIODS:], "Recovery window")
+    if archive.successor_id:
+        lines.append(f"The window ends where cluster {archive.successor_id} took over.")
+    for earlier in archive.earlier:
+        lines.append(f"Earlier timeline, of cluster {earlier.cluster_id}, with snapshot {earlier.snapshot_id}:")
+        lines += (f"  {line}" for line in format_periods(earlier.periods[-_MAX_PERIODS:], "Window"))
+    for copy in archive.copies:
+        lines.append(f"Copy in {copy.repository}: {_format_progress(copy)}.")
+        lines += (f"  {line}" for line in format_periods(copy.periods[-_MAX_PERIODS:], "Window"))
+    return lines
+
+
+def _format_progress(archive: ArchiveStatus) -> str:
+    position, lag = ChangePosition.from_message(archive.archived), format_duration(archive.lag_ms / 1000)
+    return f"archived up to position {position}, lag {lag}" if archive.HasField("archived") else "not begun"
+
+
+def _format_overview(report: HealthReport) -> str:
+    counts = [format_amount(report.nodes, "nodes")]
+    if report.coordinators:
+        counts.append(format_amount(len(report.coordinators), "coordinators"))
+    backup = f" Last scheduled backup: {format_age(clock_ms() - report.last_success_ms)}."
+    return f"Cluster {report.cluster_name}: {', '.join(counts)}.{backup if report.last_success_ms else ''}"

@@ -1,0 +1,208 @@
+"""Snapshots, backup jobs, and the impact of a backup on clients, as text."""
+
+from __future__ import annotations
+
+import getpass
+import time
+from collections.abc import Iterable, Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from quiesce.text import (
+    escape_to_single_line,
+    format_amount,
+    format_duration,
+    format_exact_time,
+    format_protection,
+    format_size,
+    format_time,
+    format_time_of_day,
+)
+from quiesce.v1.database_pb2 import IndexDefinition
+from quiesce.v1.job_pb2 import Job, JobEvent
+from quiesce.v1.node_pb2 import RepositoryWait, RestoreProgress, RestoreStep
+from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_cli.json_forms import format_enum
+from quiesce_cli.terminal.output import Output, StagedProgress
+from quiesce_core.base.client_impact import impact_to_json
+
+if TYPE_CHECKING:
+    from quiesce.v1.health_pb2 import ArchivePeriod
+    from quiesce_core.repository.archive.window import Period
+
+# A wait is shown after its request has failed, or has been running, for this long.
+_VISIBLE_PROBLEM_MS = 1_000
+_VISIBLE_WAIT_MS = 15_000
+_WAIT_MESSAGE_INTERVAL_S = 30.0
+
+
+def format_index_status(index: IndexDefinition) -> str:
+    """Return why an index cannot be used, for a list of indexes, or an empty string."""
+    if index.build.failure:
+        return f" (not built: {index.build.failure} {index.build.fields.get('key', '')}".rstrip() + ")"
+    if index.HasField("build"):
+        return f" (being built: {format_amount(index.build.records, 'records')})"
+    return "" if index.maintained else " (definition only)"
+
+
+def get_os_user_name() -> str:
+    """Return the name of the user, which other operators see."""
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):
+        # A container may run with a user id that has no name.
+        return "somebody"
+
+
+def format_properties(values: Mapping[str, object]) -> str:
+    """Return one line for each property, such as `Databases: all`. Properties without a value have none."""
+    labeled_values = {f"{name}:": escape_to_single_line(str(value)) for name, value in values.items() if value}
+    width = max(map(len, labeled_values), default=0)
+    return "\n".join(f"{name:<{width}} {value}" for name, value in labeled_values.items())
+
+
+def build_snapshot_properties(summary: SnapshotSummary) -> dict[str, str]:
+    """Return a snapshot in the form that `format_properties` prints."""
+    taken_ms = summary.log_position.time_ms
+    # The clocks of two machines may differ.
+    stored_after = format_duration(max(summary.ended_ms - taken_ms, 0) / 1000)
+    return {
+        "Snapshot": summary.id,
+        "Content id": summary.content_id,
+        "Log position": f"term {summary.log_position.term}, index {summary.log_position.index}",
+        "Replica": f"node {summary.node_id} of cluster {summary.cluster_name}",
+        "Cluster id": summary.cluster_id,
+        "Taken": f"{format_time(taken_ms)}, stored {stored_after} later",
+        "Databases": f"{'all' if summary.complete else 'only'}: {', '.join(summary.databases) or 'none'}",
+        "Records": f"{summary.records:,} in {format_amount(summary.pages, 'pages')}, "
+        f"{summary.pages_uploaded:,} of them uploaded",
+        "Size": f"{format_size(summary.bytes_raw)}, uploaded {format_size(summary.bytes_uploaded)}, "
+        f"downloaded {format_size(summary.bytes_downloaded)}",
+        "Deltas": format_amount(summary.delta_pages, "pages") if summary.delta_pages else "",
+        "Verified": format_time(summary.verified_ms) if summary.verified_ms else "never",
+        "Trigger": f"policy {summary.policy}" if summary.policy else "manual",
+        "Pinned": summary.pinned,
+        "Protection": format_snapshot_protection(summary),
+    }
+
+
+def format_snapshot_protection(summary: SnapshotSummary) -> str:
+    """Return the protection of a snapshot's repository. It is empty if the summary does not have it."""
+    protection = summary.protection
+    return format_protection(protection.encrypted, protection.lock_days) if summary.HasField("protection") else ""
+
+
+def format_confirming_replicas(content_id: str, replica_content_ids: Mapping[str, str] | None) -> str:
+    """Return which replicas had the same records as the snapshot at its log position."""
+    replicas = sorted((replica_content_ids or {}).items(), key=lambda replica: int(replica[0]))
+    matching = ", ".join(node for node, replica_content_id in replicas if replica_content_id == content_id)
+    diverged = ", ".join(
+        f"node {node} has {replica_content_id[:16]}"
+        for node, replica_content_id in replicas
+        if replica_content_id != content_id
+    )
+    return f"{f'node {matching}' if matching else 'no replica'}{f'; diverged: {diverged}' if diverged else ''}"
+
+
+def build_impact_properties(impact: Mapping[str, Any] | None) -> dict[str, str]:
+    """Return the impact in the form that `format_properties` prints. Unknown values have no line."""
+    if not impact:
+        return {}
+    lines = {}
+    for kind in ("reads", "writes"):
+        during, before = (_format_latency(impact.get(period), kind) for period in ("during", "before"))
+        if during:
+            lines[kind.capitalize()] = f"{during}{f' (before: {before})' if before else ''}"
+    return lines
+
+
+def _format_latency(latencies: Mapping[str, Any] | None, kind: str) -> str:
+    """Return the latency of `reads` or `writes`; empty if there were none."""
+    if not latencies or not latencies[kind]["calls"]:
+        return ""
+    quantiles = (f"{name} {format_duration(latencies[kind][f'{name}_us'] / 1e6)}" for name in ("p50", "p99"))
+    return f"{', '.join(quantiles)} in {format_amount(latencies[kind]['calls'], 'calls')}"
+
+
+def format_job_problems(job: Job) -> str:
+    """Return the problems of a job in one line; empty if there are none."""
+    parts = [job.error.message] if job.error.message else []
+    if job.backup.diverged_nodes:
+        parts.append(f"diverged: node {format_diverged_nodes(job)}")
+    return "; ".join(parts)
+
+
+def format_job(job: Job) -> str:
+    """Return a job as text: its properties, its problems and its steps."""
+    backup = job.backup
+    lines = {
+        "Backup": f"{job.id}, {format_enum(job, 'state')}",
+        "Policy": job.policy,
+        "Node": backup.node_id,
+        "Drained": backup.drain_reason and format_drain_decision(backup.drained, backup.drain_reason),
+        "Confirmed by": backup.confirmed_nodes and f"{len(backup.confirmed_nodes)} of {backup.replicas} replicas",
+        "Read again": backup.reread_reason,
+        "Snapshot": job.snapshot_id,
+        "Repository": job.repository,
+        "Started": format_time(job.started_ms),
+        "Ended": format_time(job.ended_ms) if job.ended_ms else "",
+        "Error": format_job_problems(job),
+        **build_impact_properties(impact_to_json(backup.clients)),
+    }
+    return "\n".join([format_properties(lines), "", *map(format_job_event, job.events)])
+
+
+def format_drain_decision(drained: bool, reason: str) -> str:
+    """Return whether the replica of a backup is drained, and why."""
+    return f"{'yes' if drained else 'no'} ({reason})"
+
+
+def format_job_event(event: JobEvent) -> str:
+    """Return an event of a job as one line."""
+    return f"{format_time_of_day(event.at_ms)}  {event.step:<10} {escape_to_single_line(event.text)}"
+
+
+def format_diverged_nodes(job: Job) -> str:
+    """Return the ids of the nodes that diverged, separated by commas."""
+    return ", ".join(map(str, job.backup.diverged_nodes))
+
+
+class RepositoryWaitPrinter:
+    """Says what a daemon is waiting for, while its repository is unreachable or slow."""
+
+    def __init__(self, output: Output) -> None:
+        self._output = output
+        # By subject, and by whether there is a problem: the start of an outage must be reported at once.
+        self._next_message_s: dict[tuple[str, bool], float] = {}
+
+    def show(self, wait: RepositoryWait, subject: str = "Waiting") -> None:
+        """Print a wait if it is long enough to matter, and the last message about `subject` is not recent."""
+        if wait.elapsed_ms < (_VISIBLE_PROBLEM_MS if wait.problem else _VISIBLE_WAIT_MS):
+            return
+        key = (subject, bool(wait.problem))
+        if time.monotonic() < self._next_message_s.get(key, 0.0):
+            return
+        self._next_message_s[key] = time.monotonic() + _WAIT_MESSAGE_INTERVAL_S
+        cause = wait.problem or "the link is slow"
+        duration = format_duration(wait.elapsed_ms // 1000)
+        self._output.print_message(f"{subject} for the repository ({duration}): {wait.operation}: {cause}")
+
+
+def show_restore_progress(bars: StagedProgress, progress: RestoreProgress, node_count: int = 0) -> None:
+    """Show the current step of a restore with its own bar. With several nodes, `progress` is that of the slowest."""
+    match progress.step:
+        case RestoreStep.RESTORE_STEP_INDEX:
+            bars.show_stage("Build indexes", progress.index_entries, unit="entries")
+        case RestoreStep.RESTORE_STEP_CHECK:
+            bars.show_stage("Check", progress.records_checked, progress.records, "records")
+        case RestoreStep.RESTORE_STEP_COPY:
+            # The first node is loaded, and then copied to the others.
+            bars.show_stage("Copy", progress.node_id, node_count, "nodes")
+        case _:
+            bars.show_stage("Restore", progress.pages_done, progress.pages_total, "pages")
+
+
+def format_periods(periods: Iterable[ArchivePeriod | Period], label: str) -> Iterator[str]:
+    """Yield a line for each part of a recovery window. With milliseconds, `--at` accepts both ends."""
+    for period in periods:
+        times = f"{format_exact_time(period.start_ms)} to {format_exact_time(period.end_ms)}"
+        yield f"Gap: {times}: {escape_to_single_line(period.gap)}." if period.gap else f"{label}: {times}."

@@ -1,0 +1,42 @@
+"""Asks the standard gRPC health service of a daemon, for `quiesce health` and `quiesce doctor`."""
+
+from __future__ import annotations
+
+import asyncio
+
+import grpc.aio
+from grpc_health.v1 import health_pb2, health_pb2_grpc
+
+from quiesce.errors import QuiesceError
+from quiesce.rpc import from_rpc_error, open_channel
+from quiesce_cli.terminal.options import find_credentials
+
+SERVING = health_pb2.HealthCheckResponse.SERVING
+
+
+def is_service_reachable(address: str, service: str, timeout_s: float = 2.0) -> bool:
+    """Return whether a daemon with this gRPC service answers at an address, also if the service refuses calls now."""
+    try:
+        status = asyncio.run(fetch_serving_status(address, service, timeout_s))
+    except QuiesceError:
+        return False
+    return status in (SERVING, health_pb2.HealthCheckResponse.NOT_SERVING)
+
+
+async def fetch_serving_status(
+    address: str, service: str, timeout_s: float
+) -> health_pb2.HealthCheckResponse.ServingStatus:
+    """Return the status of a gRPC service of a daemon. Raises a QuiesceError if the daemon does not answer."""
+    channel = open_channel(address, find_credentials(address))
+    try:
+        response = await health_pb2_grpc.HealthStub(channel).Check(
+            health_pb2.HealthCheckRequest(service=service), timeout=timeout_s
+        )
+    except grpc.aio.AioRpcError as rpc_error:
+        if rpc_error.code() == grpc.StatusCode.NOT_FOUND:
+            # `Check` reports an unknown service by this error code. `Watch` reports it by the status.
+            return health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
+        raise from_rpc_error(rpc_error, addresses=address, seconds=timeout_s, operation="asking for health") from None
+    finally:
+        await channel.close()
+    return response.status

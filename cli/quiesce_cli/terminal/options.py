@@ -1,0 +1,364 @@
+"""Options and types of values that several commands share."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Mapping
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import click
+from click.core import ParameterSource
+from click.shell_completion import CompletionItem
+
+from quiesce.contexts import ClusterContext, read_contexts
+from quiesce.text import parse_duration_ms, parse_size_bytes
+from quiesce_cli.terminal.output import FORMATS, Output
+from quiesce_core.base.advanced_option import HELP_ALL_KEY
+
+if TYPE_CHECKING:
+    from quiesce.rpc.credentials import Credentials
+
+Decorated = TypeVar("Decorated", bound=Callable[..., Any])
+Value = TypeVar("Value")
+
+# A user waits at the prompt, so an unreachable cluster must be reported soon.
+TIMEOUT_S = 5.0
+# The time for the question whether the cluster of a context still is the same.
+_CLUSTER_ID_TIMEOUT_S = 2.0
+# For imports, exports and the console: the cluster may elect a new leader meanwhile. That must not end them.
+# Also for calls in which the coordinator opens repositories, which may be far away.
+LONG_TIMEOUT_S = 30.0
+
+
+class ParsedValue(click.ParamType[Value]):
+    """A value that is parsed by a function. The function raises ValueError if the text is invalid."""
+
+    def __init__(self, name: str, parse: Callable[[str], Value]) -> None:
+        self.name = name
+        self._parse = parse
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Value:
+        """Parse the text. A value that is already parsed stays."""
+        if not isinstance(value, str):
+            return value  # type: ignore[no-any-return]
+        try:
+            return self._parse(value)
+        except ValueError as error:
+            self.fail(str(error), param, ctx)
+
+
+def _parse_count(text: str) -> int:
+    if not (text.isascii() and text.isdigit() and len(text) < 10):
+        raise ValueError(f"`{text}` is not a number from 0 to 999999999")
+    return int(text)
+
+
+COUNT = ParsedValue("count", _parse_count)
+# The parsed value is in milliseconds.
+DURATION = ParsedValue("duration", parse_duration_ms)
+# The parsed value is in bytes.
+SIZE = ParsedValue("size", parse_size_bytes)
+
+
+class _Location(ParsedValue[Value]):
+    """A value that may be a directory."""
+
+    def shell_complete(
+        self,
+        ctx: click.Context,  # noqa: ARG002
+        param: click.Parameter,  # noqa: ARG002
+        incomplete: str,
+    ) -> list[CompletionItem[str]]:
+        """Let the shell complete the name of a directory."""
+        return [CompletionItem(incomplete, type="dir")]
+
+
+def _parse_directory(text: str) -> Path:
+    """Return the absolute path. An empty address is an error, because it is usually an unset shell variable."""
+    # Imported here, because the errors take 100 ms to import and `quiesce --help` does not need them.
+    from quiesce_core.base.paths import resolve_local_path
+
+    return resolve_local_path(text)
+
+
+DIRECTORY = _Location("directory", _parse_directory)
+# The port of a coordinator. The nodes use the next ports, and the same ports + 10,000 for each other.
+FIRST_PORT = click.IntRange(1, 55_525)
+
+
+KEYS_STAY_IN_COORDINATOR = "the coordinator never hands out the keys and credentials of its repositories"
+
+
+def _parse_address(text: str) -> str:
+    """Return the address of a directory, or of a place in a bucket. The same repository always has the same address."""
+    from quiesce_core.base.paths import parse_repository_address
+
+    return str(parse_repository_address(text))
+
+
+def _parse_name_or_address(text: str) -> str:
+    from quiesce_core.base.paths import is_repository_name
+
+    return text if is_repository_name(text) else _parse_address(text)
+
+
+def require_repository_address(text: str) -> str:
+    """Return the address of a repository that the command opens itself. A name in the coordinator is refused."""
+    from quiesce_core.base.paths import is_repository_name
+
+    if is_repository_name(text) and not Path(text).exists():
+        raise click.UsageError(
+            f"This command needs the address of the repository, not its name, because {KEYS_STAY_IN_COORDINATOR}. "
+            f"The address is in the coordinator's configuration. For a directory, write ./{text}"
+        )
+    return _parse_address(text)
+
+
+REPOSITORY = _Location("repository", require_repository_address)
+# For a repository that the command creates. A single word then is a new directory.
+NEW_REPOSITORY = _Location("repository", _parse_address)
+# The name of a repository of the coordinator stays as it is.
+NAMED_REPOSITORY = _Location("repository", _parse_name_or_address)
+# For work that only the coordinator can do. It is passed as `repository: str`, empty for the main repository.
+coordinator_repository_option = click.option(
+    "--repository",
+    type=NAMED_REPOSITORY,
+    callback=lambda _ctx, _param, value: value or "",
+    metavar="NAME",
+    help="Another repository of the coordinator.",
+)
+
+
+def _parse_utc_time(text: str) -> str:
+    from quiesce_core.base.paths import normalize_utc_time
+
+    return normalize_utc_time(text)
+
+
+def add_bucket_time_option(function: Decorated) -> Decorated:
+    """Add `--bucket-time`, passed as `bucket_time: str | None`. `build_past_address` adds it to an address."""
+    help_text = "With --repository: use the bucket as it was at this time, also if objects were deleted since."
+    return click.option("--bucket-time", type=ParsedValue("time", _parse_utc_time), metavar="TIME", help=help_text)(
+        function
+    )
+
+
+# An option for a number, and one that can be repeated with several names.
+count_option = partial(click.option, metavar="COUNT", show_default=True)
+names_option = partial(click.option, multiple=True, metavar="NAME")
+
+# The values of `--drain`.
+DRAIN_MODES = ("auto", "always", "never")
+DRAIN_HELP = "Drain the replica while it is read. `auto`: read a serving replica if none can be drained."
+LEASE_HELP = "A drained replica returns to service after this time, even if the coordinator dies."
+
+
+# Keys of click's `meta`, which a command shares with its subcommands.
+_CONTEXT_KEY = "quiesce.context"
+_EXPLICIT_ADDRESS_KEY = "quiesce.given."
+_ADDRESS_SOURCE_KEY = "quiesce.source."
+_NO_ADDRESS_KEY = "quiesce.unused"
+
+
+def resolve_addresses(ctx: click.Context, option_name: str) -> str:
+    """Return the addresses that a command uses; `option_name` is `cluster` or `coordinator`.
+
+    They come from the option, from --context, from the environment, or from the current context, in this order.
+    """
+    context_name = ctx.meta.get(_CONTEXT_KEY, "")
+    if explicit_addresses := ctx.meta.get(_EXPLICIT_ADDRESS_KEY + option_name):
+        return str(explicit_addresses)
+    if not context_name and (addresses := os.environ.get(f"QUIESCE_{option_name.upper()}")):
+        return addresses
+    contexts = read_contexts()
+    context_name = context_name or contexts.current_name
+    context = contexts.find(context_name)
+    addresses = str(getattr(context, option_name))
+    ctx.meta[_ADDRESS_SOURCE_KEY + addresses] = (context_name, context)
+    return addresses
+
+
+def get_selected_context(ctx: click.Context | None = None) -> str:
+    """Return the value of `--context` of a command (default: the running one). Empty: it was not given."""
+    ctx = ctx or click.get_current_context(silent=True)
+    return "" if ctx is None else str(ctx.meta.get(_CONTEXT_KEY, ""))
+
+
+def find_credentials(addresses: str, ctx: click.Context | None = None) -> Credentials:
+    """Return the credentials with which a command (default: the running one) calls daemons. Raises FileUnusable."""
+    from quiesce_core.server.daemon_certificate import find_command_credentials
+
+    return find_command_credentials(addresses, get_selected_context(ctx))
+
+
+def add_source_cluster_option(function: Decorated) -> Decorated:
+    """Add `--source-cluster`, passed as `source_cluster: str`. Every command that accepts `latest` needs it."""
+    help_text = "Name or id of the snapshot's cluster. Needed for `latest` if there are several lineages."
+    return click.option("--source-cluster", default="", metavar="NAME|ID", help=help_text)(function)
+
+
+def fetch_cluster_id(addresses: str, credentials: Credentials) -> str:
+    """Return the id of the cluster that answers at these addresses; empty if none does."""
+    from quiesce.client import Client
+    from quiesce.errors import QuiesceError
+
+    with Client(addresses, timeout=_CLUSTER_ID_TIMEOUT_S, **credentials) as client:
+        try:
+            return client.admin.members().cluster_id
+        except QuiesceError:
+            return ""
+
+
+def check_context_cluster_id(context_name: str, context: ClusterContext) -> None:
+    """Check that the cluster of a context still is the one that answers. Without an answer, the command will fail.
+
+    Raises:
+        ContextOutdated: another cluster answers, for example a restored one.
+    """
+    from quiesce import reasons
+
+    actual_id = fetch_cluster_id(context.cluster, find_credentials(context.cluster))
+    if actual_id and actual_id != context.cluster_id:
+        raise reasons.context_outdated(
+            context=context_name, expected=context.cluster_id, actual=actual_id, addresses=context.cluster
+        )
+
+
+def complete_contexts(_ctx: click.Context, _param: click.Parameter, incomplete: str) -> list[str]:
+    """Complete the name of a context when a user presses Tab."""
+    from quiesce.errors import QuiesceError
+
+    try:
+        return [name for name in sorted(read_contexts().get_all()) if name.startswith(incomplete)]
+    except QuiesceError:
+        return []
+
+
+class AddressOption(click.Option):
+    """An option for addresses. It may stand before and after the name of a subcommand; the later value counts."""
+
+    def handle_parse_result(
+        self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
+    ) -> tuple[Any, list[str]]:
+        """Set the value in `ctx.params`."""
+        value, args = super().handle_parse_result(ctx, opts, args)
+        if ctx.get_parameter_source(self.name) is ParameterSource.COMMANDLINE:
+            ctx.meta[_EXPLICIT_ADDRESS_KEY + self.name] = value
+        # In a group, arguments are left if there is a subcommand. It has the same option, and uses the address.
+        unused = ctx.resilient_parsing or _NO_ADDRESS_KEY in ctx.meta or (isinstance(ctx.command, click.Group) and args)
+        if not unused:
+            value = ctx.params[self.name] = resolve_addresses(ctx, self.name)
+        return value, args
+
+
+def _build_address_option(name: str, help_text: str) -> Callable[[Decorated], Decorated]:
+    return click.option(
+        f"--{name}",
+        envvar=f"QUIESCE_{name.upper()}",
+        show_envvar=True,
+        cls=AddressOption,
+        metavar="HOST:PORT,…",
+        help=help_text,
+    )
+
+
+# They are passed as `cluster: str` and `coordinator: str`.
+cluster_option = _build_address_option("cluster", "Nodes of the cluster.")
+coordinator_option = _build_address_option("coordinator", "Coordinators.")
+
+
+def skip_address_resolution(ctx: click.Context, _param: click.Parameter, value: Value) -> Value:
+    """Be the callback of an eager option that makes a command work without a cluster: it then needs no addresses."""
+    if value is not None:
+        ctx.meta[_NO_ADDRESS_KEY] = True
+    return value
+
+
+class MutatingCommand(click.Command):
+    """A command that changes a cluster. It names the cluster first, because the user may mean another one."""
+
+    def invoke(self, ctx: click.Context) -> Any:
+        """Run the command."""
+        addresses = ctx.params.get("cluster") or ctx.params.get("coordinator")
+        if addresses and not ctx.params.get("dry_run"):
+            name, context = ctx.meta.get(_ADDRESS_SOURCE_KEY + addresses, ("", None))
+            ctx.ensure_object(Output).announce_target(name, addresses)
+            if context and context.cluster_id:
+                check_context_cluster_id(name, context)
+        return super().invoke(ctx)
+
+
+def _select_context(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    if value is not None:
+        ctx.meta[_CONTEXT_KEY] = value
+        # Like QUIESCE_CLUSTER, they may be for another cluster.
+        for name in ("QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"):
+            os.environ.pop(name, None)
+
+
+def build_context_option() -> click.Option:
+    """Return `--context`, which every command with addresses has."""
+    return click.Option(
+        ["--context"],
+        metavar="NAME",
+        expose_value=False,
+        is_eager=True,
+        callback=_select_context,
+        shell_complete=complete_contexts,
+        help="Cluster to use: its name in `quiesce context`.",
+    )
+
+
+def _show_full_help(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
+    if value and not ctx.resilient_parsing:
+        ctx.meta[HELP_ALL_KEY] = True
+        ctx.ensure_object(Output).print_text(ctx.get_help())
+        ctx.exit()
+
+
+def build_help_all_option() -> click.Option:
+    """Return `--help-all`, which every command with a `AdvancedOption` has."""
+    return click.Option(
+        ["--help-all"],
+        is_flag=True,
+        expose_value=False,
+        is_eager=True,
+        callback=_show_full_help,
+        help="Show all options, also those for special cases.",
+    )
+
+
+def _set_output_format(ctx: click.Context, _param: click.Parameter, value: str | None) -> None:
+    if value is not None and (output := ctx.find_object(Output)) is not None:
+        output.output_format = value
+
+
+def _set_confirmed(ctx: click.Context, _param: click.Parameter, value: bool) -> None:
+    if value and (output := ctx.find_object(Output)) is not None:
+        output.confirmed = True
+
+
+# For a command that calls `Output.confirm_change`.
+add_yes_option = click.option(
+    "-y",
+    "--yes",
+    is_flag=True,
+    expose_value=False,
+    callback=_set_confirmed,
+    help="Do not ask for confirmation. Required without a terminal.",
+)
+
+
+def build_output_option() -> click.Option:
+    """Return `--output`, which every command has."""
+    return click.Option(
+        ["-o", "--output"],
+        type=click.Choice(FORMATS),
+        expose_value=False,
+        is_eager=True,
+        callback=_set_output_format,
+        metavar="FORMAT",
+        help="Output format: text, wide, json or yaml.",
+    )

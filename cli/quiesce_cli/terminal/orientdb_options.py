@@ -1,0 +1,57 @@
+"""The flags of `quiesce import` and `quiesce export`, made from the fields of ImportOptions and ExportOptions."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, TypeVar
+
+import click
+
+from quiesce_cli.terminal.options import Decorated, ParsedValue
+from quiesce_core.base.advanced_option import AdvancedOption
+from quiesce_core.orientdb.options import OptionSpec, list_declared_options, parse_bool, parse_name_list
+
+Options = TypeVar("Options")
+
+
+def add_option_flags(options_class: type[Any]) -> Callable[[Decorated], Decorated]:
+    """Add a flag for each field that has one, and `--options` for options in OrientDB's syntax."""
+
+    def decorate_command(command: Decorated) -> Decorated:
+        command = click.option(
+            "--options", default="", cls=AdvancedOption, metavar="TEXT",
+            help="Options as in OrientDB's console, such as `-includeRecords=false`.",
+        )(command)  # fmt: skip
+        for name, default, option in reversed([*list_declared_options(options_class)]):
+            if option.help:
+                command = _build_flag(name, default, option)(command)
+        return command
+
+    return decorate_command
+
+
+def _build_flag(name: str, default: object, option: OptionSpec) -> Callable[[Decorated], Decorated]:
+    """Return an option of click. Its value is None, or an empty tuple, if the user has not given it."""
+    flag = f"--{option.flag}"
+    help_settings: dict[str, Any] = {"cls": AdvancedOption if option.advanced else click.Option, "help": option.help}
+    if option.parse is parse_name_list:
+        return click.option(flag, name, multiple=True, metavar=option.metavar, **help_settings)
+    if option.parse is parse_bool and default is False:
+        return click.option(flag, name, is_flag=True, default=None, **help_settings)
+    if option.parse is parse_bool and default is None:
+        return click.option(f"{flag}/--no-{option.flag}", name, default=None, **help_settings)
+    return click.option(
+        flag, name, type=ParsedValue(option.metavar, option.parse), metavar=option.metavar, **help_settings
+    )
+
+
+def apply_flags(options: Options, flag_values: Mapping[str, Any]) -> Options:
+    """Return options with the values of the flags that the user has given."""
+    flags = {name: flag_values.get(name) for name, _, _ in list_declared_options(type(options))}
+    changes = {
+        name: frozenset(value) if isinstance(value, tuple) else value
+        for name, value in flags.items()
+        if value not in (None, ())
+    }
+    return replace(options, **changes)  # type: ignore[type-var]

@@ -1,0 +1,539 @@
+"""The output of commands: text for people, JSON lines for programs, and YAML for both.
+
+Results go to standard output; progress, messages and errors go to standard error. Only with JSON lines, progress and
+messages go to standard output as well. Each JSON line is one object with a `type` (`print_result`, `show_progress`,
+`print_message`).
+
+Every command prints through `Output`, which escapes control characters, because other people wrote much of the text.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from copy import copy
+from dataclasses import KW_ONLY, dataclass
+from datetime import tzinfo
+from operator import attrgetter
+from typing import IO, TYPE_CHECKING, Any, Generic, Protocol, Self, TypeVar
+
+import click
+import msgspec
+
+from quiesce.text import (
+    clock_ms,
+    escape_control_characters,
+    escape_to_single_line,
+    format_age,
+    format_amount,
+    format_duration,
+    format_progress_details,
+    format_time,
+)
+from quiesce_core.base.rates import RateEstimator
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from quiesce.errors import QuiesceError
+
+
+FORMATS = ("text", "wide", "json", "yaml")
+# The last column of a table is not cut below this width.
+_MIN_CELL_WIDTH = 8
+# A word with the spaces before it. A command counts as one word, because it must stay in one line to be pasted. It
+# stands between backticks, or at the end of the line.
+_WORD = re.compile(r" *(?:quiesce .*|(?:`[^`]*`|\S)+)")
+
+Item = TypeVar("Item")
+
+
+@dataclass(frozen=True, slots=True)
+class Column(Generic[Item]):
+    """A column of a table, such as `Column("free disk", "disk.free_bytes", format_size, right=True)`."""
+
+    label: str
+    # The path of an item's attribute, or a function of the item. The default is the attribute named like the label.
+    field: str | Callable[[Item], object] = ""
+    # Without it, an int is shown as a count, such as 79,505. So an id needs `str`.
+    format: Callable[[Any], object] | None = None
+    _: KW_ONLY
+    # Aligned to the right.
+    right: bool = False
+    # Shown only with `--output wide`.
+    wide: bool = False
+
+    def format_cell(self, item: Item) -> str:
+        """Return the cell of an item. None and an empty text are shown as `-`."""
+        value = self.field(item) if callable(self.field) else attrgetter(self.field or self.label)(item)
+        if self.format is not None and value is not None:
+            value = self.format(value)
+        return f"{value:,}" if isinstance(value, int) else escape_to_single_line(str(value or "-"))
+
+
+class Output:
+    """Prints the output of a command. It is the `obj` of click's context."""
+
+    def __init__(
+        self,
+        *,
+        output_format: str = "text",
+        out: IO[str] | None = None,
+        err: IO[str] | None = None,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        # A value of `FORMATS`.
+        self.output_format = output_format
+        # Set by `--yes`: `confirm_change` does not ask.
+        self.confirmed = False
+        self._out_override = out
+        self._err_override = err
+        self._clock = clock
+        self._console: Console | None = None
+        self._target: dict[str, object] = {}
+        self._document_count = 0
+
+    @property
+    def json(self) -> bool:
+        """Whether everything is printed as JSON lines, also messages and progress."""
+        return self.output_format == "json"
+
+    @property
+    def structured(self) -> bool:
+        """Whether results are printed for programs, as JSON or YAML."""
+        return self.output_format in ("json", "yaml")
+
+    @property
+    def animated(self) -> bool:
+        """Whether progress needs no lines between the messages: it is a bar, or JSON."""
+        return self.json or self._err.isatty()
+
+    def announce_target(self, context: str, addresses: str) -> None:
+        """Name the cluster that the command will change. As JSON, the result has it as `announce_target`."""
+        self._target = {"target": {"context": context or None, "addresses": addresses}}
+        if not self.json:
+            first, comma, _ = addresses.partition(",")
+            short_addresses = f"{first},…" if comma else first
+            self.print_message(f"Cluster: {context} ({short_addresses})" if context else f"Cluster: {short_addresses}")
+
+    def redirect_to_stderr(self) -> Output:
+        """Return an output that prints everything to standard error. Standard output is then free for data."""
+        redirected = copy(self)
+        redirected._out_override = self._err  # noqa: SLF001 - an object of this class
+        return redirected
+
+    def print_result(self, result: object, text: str, /, **extra: object) -> None:
+        """Print the result of a command: `text` for people, or `result` with the `extra` fields as JSON or YAML.
+
+        `result` is a message of the protocol, a dataclass or a dict. They may contain each other: see `to_json`.
+        """
+        self.print_item("result", _convert_to_json(result) | extra | self._target if self.structured else {}, text)
+
+    def print_item(self, kind: str, json_form: Mapping[str, Any], text: str) -> None:
+        """Print one part of a result with many parts: `json_form` as an object of the type `kind`, or `text`."""
+        if self.structured:
+            self.print_document({"type": kind, **json_form})
+        else:
+            self.print_text(_wrap_for_terminal(text, self._out))
+
+    def print_document(self, json_form: Mapping[str, Any]) -> None:
+        """Print a part of a result as a line of JSON, or as a YAML document."""
+        if self.json:
+            self._write_json_line(self._out, json_form)
+            return
+        if self._document_count:
+            click.echo("---", file=self._out)
+        self._document_count += 1
+        click.echo(_format_yaml(json_form), file=self._out, nl=False)
+
+    def print_text(self, text: str) -> None:
+        """Print a part of a result as text."""
+        click.echo(escape_control_characters(text), file=self._out)
+
+    def print_rows(
+        self, items: Iterable[Item], columns: Sequence[Column[Item]], result: object, /, **extra: object
+    ) -> None:
+        """Print a table with a row for each item, or `result` with the `extra` fields as JSON or YAML.
+
+        Put long texts last: on a terminal, the last column is cut to its width, except with `--output wide`.
+        """
+        if self.structured:
+            self.print_result(result, "", **extra)
+            return
+        columns = [column for column in columns if self.output_format == "wide" or not column.wide]
+        lines = [[column.label.upper() for column in columns]]
+        lines += [[column.format_cell(item) for column in columns] for item in items]
+        widths = [max(map(measure_width, cells)) for cells in zip(*lines, strict=True)]
+        # An id or a name that is cut is useless, so only the last column is cut.
+        last_column_width = None
+        if self.output_format == "text" and self._out.isatty():
+            last_column_width = max(
+                shutil.get_terminal_size().columns - sum(widths[:-1]) - 2 * len(widths[:-1]), _MIN_CELL_WIDTH
+            )
+        for *cells, last_cell in lines:
+            cells.append(last_cell if last_column_width is None else truncate_cell(last_cell, last_column_width, "…"))
+            aligned = (
+                pad_cell(cell, width, align_right=column.right)
+                for cell, width, column in zip(cells, widths, columns, strict=True)
+            )
+            click.echo("  ".join(aligned).rstrip(), file=self._out)
+
+    def format_past_time(self, unix_ms: int, zone: tzinfo | None = None) -> str:
+        """Return a cell for a past time: `3 h ago`, or the time itself with `--output wide`; `never` for 0."""
+        if not unix_ms:
+            return "never"
+        return format_age(clock_ms() - unix_ms) if self.output_format == "text" else format_time(unix_ms, zone)
+
+    def print_message(self, text: str, **details: object) -> None:
+        """Print a message while the command runs."""
+        if self.json:
+            self._write_json_line(self._out, {"type": "message", "text": text, **details})
+        elif self._console is not None:
+            # This prints above the progress bar.
+            text = _wrap_for_terminal(text, self._err)
+            self._console.print(escape_control_characters(text), markup=False, highlight=False, soft_wrap=True)
+        else:
+            click.echo(escape_control_characters(_wrap_for_terminal(text, self._err)), file=self._err)
+
+    def confirm_change(self, describe_change: Callable[[], str]) -> None:
+        """Tell the user what a command will destroy, and ask whether to continue. After `--yes`, do nothing.
+
+        The question goes to standard error, so that standard output has only the result, also as JSON.
+
+        Args:
+            describe_change: returns what will be lost, such as `This deletes 12 records.` Details may follow in further
+                lines. An empty text means that nothing will be lost, and no question is necessary.
+
+        Raises:
+            ConfirmationRequired: there is no terminal to ask on.
+            click.Abort: the answer is not yes.
+        """
+        if self.confirmed:
+            return
+        text = describe_change()
+        if not text:
+            return
+        if not (sys.stdin and sys.stdin.isatty() and self._err.isatty()):
+            # Imported here, because the errors import gRPC, and `quiesce --help` must be quick.
+            from quiesce import reasons
+
+            raise reasons.confirmation_required(loss=text.partition("\n")[0])
+        click.echo(escape_control_characters(text), file=self._err)
+        try:
+            agreed = click.confirm("Continue?", err=True)
+        except click.Abort:
+            # Ctrl-C leaves the cursor after the question.
+            click.echo(file=self._err)
+            agreed = False
+        if not agreed:
+            click.echo("Nothing was changed.", file=self._err)
+            raise click.Abort
+
+    @staticmethod
+    def prompt_user_name() -> str:
+        """Ask for the name of a user.
+
+        Raises:
+            click.UsageError: there is no terminal to ask on.
+        """
+        if not (sys.stdin and sys.stdin.isatty()):
+            raise click.UsageError("There is no terminal to ask for the user on. Add the name to the command.")
+        return str(click.prompt("User", err=True))
+
+    @staticmethod
+    def prompt_password(question: str, *, confirm: bool = False) -> str:
+        """Ask the user for a password, which stays invisible. With `confirm`, ask twice.
+
+        Raises:
+            click.UsageError: there is no terminal to ask on.
+        """
+        if not can_prompt_password():
+            raise click.UsageError("There is no terminal to ask for a password on. Use --password-file.")
+        return str(click.prompt(question, hide_input=True, confirmation_prompt=confirm, err=True))
+
+    @contextmanager
+    def show_progress(self, title: str, *, total: int | None = None, unit: str = "") -> Iterator[ProgressDisplay]:
+        """Show the progress of a long operation while the block runs.
+
+        Args:
+            title: the name of the operation, also in the JSON lines.
+            total: the total number of units, if it is already known.
+            unit: what is counted, such as records or pages. `bytes` are shown as KiB, MiB and so on.
+        """
+        display: AbstractContextManager[ProgressDisplay]
+        title = escape_to_single_line(title)
+        if self.json:
+            display = JsonProgress(title, total, unit, self._clock, lambda line: self._write_json_line(self._out, line))
+        elif self._err.isatty():
+            from rich.console import Console
+
+            from quiesce_cli.terminal.progress_bar import BarProgress
+
+            self._console = self._console or Console(file=self._err)
+            display = BarProgress(title, total, unit, self._console)
+        else:
+            display = LineProgress(title, total, unit, self._clock, self.print_message)
+        try:
+            with display as progress:
+                yield progress
+        finally:
+            self._console = None
+
+    def print_error(self, error: QuiesceError) -> None:
+        """Print an error."""
+        if self.json:
+            self.print_json_error(error.reason, str(error), error.exit_code, error.fields)
+        else:
+            line = f"quiesce: {error.name}: {escape_to_single_line(str(error))}"
+            click.echo(_wrap_for_terminal(line, self._err), file=self._err)
+
+    def print_json_error(self, reason: str, text: str, exit_code: int, fields: Mapping[str, str] | None = None) -> None:
+        """Print an error as JSON."""
+        json_form = {"reason": reason, "message": text, "exit_code": exit_code, "fields": dict(fields or {})}
+        self._write_json_line(self._err, {"type": "error", **json_form})
+
+    @property
+    def _out(self) -> IO[str]:
+        return self._out_override or sys.stdout
+
+    @property
+    def _err(self) -> IO[str]:
+        return self._err_override or sys.stderr
+
+    def _write_json_line(self, stream: IO[str], json_form: Mapping[str, Any]) -> None:
+        click.echo(
+            escape_control_characters(msgspec.json.encode(json_form, enc_hook=_convert_to_json).decode()), file=stream
+        )
+
+
+# Text lines are read in a log. JSON lines come more often, because a program may draw them.
+LINE_INTERVAL_S = 5.0
+JSON_INTERVAL_S = 0.5
+
+
+class ProgressDisplay(Protocol):
+    """A long operation whose progress is shown."""
+
+    def update(self, done: int, total: int | None = None, **details: object) -> None:
+        """Report the progress.
+
+        Args:
+            done: the number of units done since the start, not since the last call.
+            total: the total number of units, once it is known.
+            **details: further values to show.
+        """
+
+
+def can_prompt_password() -> bool:
+    """Whether there is a terminal for `getpass`. It prefers /dev/tty, because standard input may be a file."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+    except OSError:
+        return bool(sys.stdin and sys.stdin.isatty())
+    return True
+
+
+def _wrap_for_terminal(text: str, stream: IO[str]) -> str:
+    if not stream.isatty():
+        return text
+    width = shutil.get_terminal_size().columns
+    return "\n".join(wrap_sentences(line, width) for line in text.split("\n"))
+
+
+def wrap_sentences(line: str, width: int) -> str:
+    """Break a line of sentences between words, because a terminal breaks it anywhere.
+
+    A line that does not begin like a sentence or an error stays as it is: it may be a command, or data.
+    """
+    if measure_width(line) <= width or not (line[0].isupper() or line.startswith("quiesce: ")):
+        return line
+    first_word, *words = _WORD.findall(line)
+    lines = [first_word]
+    for word in words:
+        # A word that fits in no line stays beside its label.
+        if measure_width(lines[-1] + word) <= width or measure_width(word) > width:
+            lines[-1] += word
+        else:
+            lines.append(f"  {word.lstrip()}")
+    return "\n".join(lines)
+
+
+def measure_width(text: str) -> int:
+    """Return how many columns of a terminal a text takes: two for a CJK character, none for a combining accent."""
+    if text.isascii():
+        return len(text)
+    # Late, because most commands print ASCII only, and should start quickly.
+    from rich.cells import cell_len
+
+    return cell_len(text)
+
+
+def pad_cell(text: str, width: int, *, align_right: bool) -> str:
+    """Return a text with the spaces that make it `width` columns wide."""
+    padding = " " * (width - measure_width(text))
+    return padding + text if align_right else text + padding
+
+
+def truncate_cell(text: str, width: int, ellipsis: str) -> str:
+    """Return a text of at most `width` columns. If it had to be cut, it ends with `ellipsis`."""
+    if measure_width(text) <= width:
+        return text
+    from rich.cells import set_cell_size
+
+    return set_cell_size(text, width - len(ellipsis)) + ellipsis
+
+
+def _convert_to_json(result: object) -> dict[str, Any]:
+    if isinstance(result, dict):
+        return result
+    # Imported here, because it imports protobuf, and `quiesce --help` must be quick.
+    from quiesce_cli.json_forms import to_json
+
+    json_form: dict[str, Any] = to_json(result)
+    return json_form
+
+
+def _format_yaml(json_form: Mapping[str, Any]) -> str:
+    # Imported here, because most commands do not need it.
+    import yaml
+
+    def dump_yaml(*, escaped: bool) -> str:
+        values = msgspec.to_builtins(json_form, enc_hook=_convert_to_json)
+        return str(yaml.safe_dump(values, sort_keys=False, allow_unicode=not escaped, width=sys.maxsize))
+
+    text = dump_yaml(escaped=False)
+    # YAML regards some characters as printable that change a terminal, such as those that reverse a text.
+    return text if text == escape_control_characters(text) else dump_yaml(escaped=True)
+
+
+class _ThrottledProgress(Generic[Item]):
+    """Shows the first state, then the latest state at each interval, and the last state. `write` prints one."""
+
+    _interval_s: float
+
+    def __init__(
+        self, title: str, total: int | None, unit: str, clock: Callable[[], float], write: Callable[[Item], None]
+    ) -> None:
+        self._title = title
+        self._total = total
+        self._unit = unit
+        self._clock = clock
+        self._write = write
+        self._done = 0
+        self._details: dict[str, object] = {}
+        self._started_s = clock()
+        self._rate = RateEstimator()
+        self._rate.record(0, self._started_s)
+        self._last_shown_s: float | None = None
+        self._dirty = False
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._dirty:
+            self._flush_progress()
+
+    def update(self, done: int, total: int | None = None, **details: object) -> None:
+        """Store the progress, and show it if the interval has passed."""
+        previous_state = (self._done, self._total, dict(self._details))
+        self._done = done
+        self._rate.record(done, self._clock())
+        self._total = total if total is not None else self._total
+        self._details.update(details)
+        if self._last_shown_s is not None and previous_state == (self._done, self._total, self._details):
+            return
+        self._dirty = True
+        if self._last_shown_s is None or self._clock() - self._last_shown_s >= self._interval_s:
+            self._flush_progress()
+
+    def _flush_progress(self) -> None:
+        self._last_shown_s = self._clock()
+        self._dirty = False
+        self._emit_progress(max(self._last_shown_s - self._started_s, 0.0))
+
+    def _emit_progress(self, elapsed_s: float) -> None:
+        raise NotImplementedError
+
+    def _estimate_remaining_s(self, elapsed_s: float) -> float | None:
+        return self._rate.estimate_remaining_s(self._total, self._started_s + elapsed_s)
+
+
+class LineProgress(_ThrottledProgress[str]):
+    """Prints a line of text every few seconds."""
+
+    _interval_s = LINE_INTERVAL_S
+
+    def _emit_progress(self, elapsed_s: float) -> None:
+        def format_with_unit(value: float) -> str:
+            return format_amount(value, self._unit)
+
+        # Bytes have their unit in each number, and other units stand once after the total.
+        done = format_amount(self._done, self._unit if self._unit == "bytes" or not self._total else "")
+        parts = [f"{self._title}: {done}"]
+        if self._total:
+            parts.append(f"of {format_with_unit(self._total)} ({self._done / self._total:.0%})")
+        # A lower rate would be shown as 0.
+        if (rate := self._rate.estimate_rate(self._started_s + elapsed_s) or 0.0) >= 1:
+            parts.append(f"at {format_with_unit(rate)}/s")
+        if (remaining_s := self._estimate_remaining_s(elapsed_s)) is not None and remaining_s > 0:
+            parts.append(f"{format_duration(round(remaining_s))} left")
+        parts += format_progress_details(self._details)
+        self._write(", ".join([" ".join(parts[:2]), *parts[2:]]) if self._total else ", ".join(parts))
+
+
+class JsonProgress(_ThrottledProgress[Mapping[str, Any]]):
+    """Prints the progress as JSON lines."""
+
+    _interval_s = JSON_INTERVAL_S
+
+    def _emit_progress(self, elapsed_s: float) -> None:
+        line = {
+            "type": "progress",
+            "title": self._title,
+            "done": self._done,
+            "total": self._total,
+            "unit": self._unit,
+            "elapsed_s": round(elapsed_s, 3),
+            "left_s": None if (remaining_s := self._estimate_remaining_s(elapsed_s)) is None else round(remaining_s, 3),
+        }
+        self._write({**line, **self._details})
+
+
+class StagedProgress:
+    """The progress of an operation with several stages: one bar after another, until `stack` closes."""
+
+    def __init__(self, output: Output, stack: ExitStack) -> None:
+        self._output = output
+        self._bars = stack.enter_context(ExitStack())
+        self._bar: ProgressDisplay | None = None
+        self._total: int | None = None
+        self.title = ""
+
+    def show_stage(self, title: str, done: int, total: int | None = None, unit: str = "", **details: object) -> None:
+        """Show the progress of the stage with this title. The bar of another stage is completed."""
+        if self._bar is None or title != self.title:
+            self.complete()
+            progress = self._output.show_progress(title, total=total, unit=unit)
+            self._bar, self.title = self._bars.enter_context(progress), title
+        self._bar.update(done, total, **details)
+        self._total = total
+
+    def complete(self) -> None:
+        """End the current bar at its total, because the last progress of a stage may not have been sent."""
+        if self._bar is not None and self._total:
+            self._bar.update(self._total, self._total)
+        self.close()
+
+    def close(self) -> None:
+        """End the current bar."""
+        self._bars.close()
+        self._bar, self.title = None, ""
+
+
+pass_output = click.make_pass_decorator(Output)

@@ -1,0 +1,104 @@
+"""The options that name a repository and a recovery point."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable
+from typing import Any
+
+import click
+
+from quiesce.errors import InvalidRequest
+from quiesce.records.recovery_target import is_relative_time, parse_statement_target, parse_target
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.terminal.options import (
+    NAMED_REPOSITORY,
+    ParsedValue,
+    add_source_cluster_option,
+    coordinator_option,
+    skip_address_resolution,
+)
+from quiesce_cli.terminal.source.files import add_passphrase_option
+from quiesce_cli.terminal.source.point import Source
+
+_IS_TIME_RELATIVE = "quiesce.is_time_relative"
+Command = Callable[..., Any]
+_SOURCE_OPTIONS = ("repository", "coordinator", "source_cluster", "passphrase_file")
+
+
+def pass_source(function: Command) -> Command:
+    """Pass those of `_SOURCE_OPTIONS` that a command has together, as `source: Source`."""
+
+    @functools.wraps(function)
+    def join_options(*args: Any, **options: Any) -> Any:
+        values = {name: value for name in _SOURCE_OPTIONS if (value := options.pop(name, None))}
+        return function(*args, source=Source(**values), **options)
+
+    return join_options
+
+
+def add_source_options(function: Command) -> Command:
+    """Add `--repository` and `--coordinator` to a command that works on both routes, and apply `pass_source`."""
+    repository_option = click.option(
+        "--repository",
+        type=NAMED_REPOSITORY,
+        is_eager=True,
+        callback=_skip_coordinator_for_address,
+        metavar="NAME|ADDRESS",
+        help="Another repository of the coordinator, or the address of one to access directly.",
+    )
+    return coordinator_option(repository_option(pass_source(function)))
+
+
+def _skip_coordinator_for_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    return skip_address_resolution(ctx, param, value) if value and Source(value).is_direct else value
+
+
+def _build_type(name: str, parse: Callable[[str], RecoveryTarget]) -> ParsedValue[RecoveryTarget]:
+    def parse_option(text: str) -> RecoveryTarget:
+        try:
+            return parse(text)
+        except InvalidRequest as error:
+            raise ValueError(error.fields["detail"]) from None
+
+    return ParsedValue(name, parse_option)
+
+
+def _parse_at_option(text: str) -> RecoveryTarget:
+    if context := click.get_current_context(silent=True):
+        context.meta[_IS_TIME_RELATIVE] = is_relative_time(text)
+    return parse_target(text)
+
+
+def has_relative_time() -> bool:
+    """Return whether the running command has a time like `--at "10 minutes ago"`, which moves with the clock."""
+    return bool(click.get_current_context().meta.get(_IS_TIME_RELATIVE))
+
+
+def add_point_options(function: Command) -> Command:
+    """Add the options that select a recovery point, for a command with `pass_source`.
+
+    `--at` and `--before` are passed together as `targets: list[RecoveryTarget]`. Statements come first.
+    """
+
+    @click.option(
+        "--at",
+        multiple=True,
+        type=_build_type("time", _parse_at_option),
+        metavar="TIME",
+        help='Time, "10 minutes ago", position or `end`.',
+    )
+    @click.option(
+        "--before",
+        multiple=True,
+        type=_build_type("statement", parse_statement_target),
+        metavar="STATEMENT",
+        help="State before the statement with this id.",
+    )
+    @add_source_cluster_option
+    @add_passphrase_option
+    @functools.wraps(function)
+    def join_targets(*args: Any, at: tuple[RecoveryTarget], before: tuple[RecoveryTarget], **options: Any) -> Any:
+        return function(*args, targets=[*before, *at], **options)
+
+    return join_targets

@@ -1,0 +1,212 @@
+"""The two routes to a repository: through the coordinator, and direct. They have the same methods and results.
+
+The direct route calls the functions that the coordinator's services call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import click
+
+from quiesce import models
+from quiesce.errors import DamagedObject, UnknownSnapshot
+from quiesce.records import RID
+from quiesce.records.changes import ChangePosition
+from quiesce.rpc.conversion import to_datetime, to_protos
+from quiesce.text import clock_ms
+from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
+from quiesce.v1.recovery_target_pb2 import ResolvedTarget
+from quiesce.v1.retention_pb2 import CollectGarbageResponse
+from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
+from quiesce_cli.terminal.clients import connect_coordinator
+from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
+from quiesce_cli.terminal.options import TIMEOUT_S
+from quiesce_cli.terminal.output import pass_output
+from quiesce_cli.terminal.source.files import open_user_file
+from quiesce_cli.terminal.source.point import OpenedPoint, Source
+from quiesce_core.recovery.history import open_only_chain, read_history
+from quiesce_core.repository import RecoveryPoint, open_repository, removal
+from quiesce_core.repository.snapshots.check import Depth, check_repository
+from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
+from quiesce_core.repository.snapshots.targets import find_point, find_snapshot
+from quiesce_core.repository.upkeep.garbage import GRACE_MS, collect_garbage
+from quiesce_core.repository.upkeep.summary import read_snapshot_details, summarise_all_snapshots, summarise_for_reader
+from quiesce_core.snapshot.manifest import LATEST, Manifest
+
+
+@contextmanager
+def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
+    """Open a database of a recovery point: in a snapshot file, in a repository, or through the coordinator.
+
+    Raises:
+        UnknownSnapshot, SeveralClusters, UnknownDatabase: there is no such snapshot or database.
+        NotAllowed, RepositoryUnusable, DamagedObject: it cannot be read.
+        The errors of `open_snapshot_file` and `resolve_target`.
+    """
+
+    def open_locally(point: RecoveryPoint, resolved: ResolvedTarget | None) -> OpenedPoint:
+        snapshot, is_encrypted = summarise_for_reader(point.manifest), point.repository.protection.encrypted
+        return OpenedPoint(source, point.open_database(database), snapshot, is_encrypted, resolved)
+
+    if file := source.file:
+        yield open_locally(open_user_file(file, source.passphrase_file, check_packs=False), None)
+    elif source.is_direct:
+        with DirectRoute(source).open_pinned(database) as (point, resolved):
+            yield open_locally(point, resolved)
+    else:
+        served = connect_coordinator(source.coordinator).snapshot_records.open(
+            source.snapshot,
+            database,
+            repository=source.repository,
+            source_cluster=source.source_cluster,
+            at=source.target,
+        )
+        resolved = served.point.proto if served.point else None
+        yield OpenedPoint(source, served, served.snapshot.proto, served.from_encrypted_repository, resolved)
+
+
+def open_route(source: Source) -> DirectRoute | CoordinatorRoute:
+    """Return the route to the repository of a source."""
+    return DirectRoute(source) if source.is_direct else CoordinatorRoute(source)
+
+
+class DirectRoute:
+    """A repository that this process opens by its address, with its own credentials and keys."""
+
+    def __init__(self, source: Source) -> None:
+        self._source = source
+        self.repository = open_repository(source.repository)
+
+    @contextmanager
+    def open_pinned(self, database: str = "") -> Iterator[tuple[RecoveryPoint, ResolvedTarget | None]]:
+        """Open the source's recovery point. Its snapshot is pinned meanwhile, if the repository is writable."""
+        manifest, resolved = self.find_point(database)
+        until = resolved and ChangePosition.from_message(resolved.position)
+        with pin_base_snapshot(self.repository, manifest, "its records are being read") as open_at:
+            yield open_at(until=until), resolved
+
+    def find_point(self, database: str = "") -> tuple[Manifest, ResolvedTarget | None]:
+        """Return the source's snapshot, and what its target means. With `database`, only its statements count."""
+        source, on_wait = self._source, pass_output(lambda output, text: output.print_message(text))
+        return find_point(
+            self.repository, source.snapshot, source.source_cluster, source.target, database=database, on_wait=on_wait
+        )
+
+    def resolve_id(self, snapshot_id: str) -> str:
+        """Return the id of a snapshot that may be given as `latest`."""
+        return find_snapshot(self.repository, snapshot_id, self._source.source_cluster).snapshot_id
+
+    def list_snapshots(self, on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
+        """Return all snapshots, the oldest first."""
+        return summarise_all_snapshots(self.repository, on_damaged_drill)
+
+    def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
+        """Return a snapshot with its manifest."""
+        return read_snapshot_details(self.repository, snapshot_id, self._source.source_cluster, with_window=with_window)
+
+    def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
+        """Check every object of a snapshot. `on_progress` gets the pages that are done, and their total."""
+        # A repository without write permission can be checked as well.
+        with removal.pin_while_reading(self.repository, snapshot_id, "verification", on_pin_failure=lambda _: None):
+            findings = check_repository(
+                self.repository,
+                Depth.RECORDS,
+                [find_snapshot(self.repository, snapshot_id)],
+                on_page=lambda step: on_progress(step.pages_done, step.pages_total),
+            )
+        return VerifyProgress(
+            pages_total=findings.pages, pages_done=findings.pages, bytes_read=findings.page_bytes, done=True
+        )
+
+    def delete(self, snapshot_id: str, *, force: bool) -> None:
+        """Delete a snapshot."""
+        if not removal.has_snapshot(self.repository, snapshot_id):
+            raise UnknownSnapshot(snapshot_id=snapshot_id, repository=self.repository.location)
+        removal.remove_for_operator(self.repository, snapshot_id, force=force, now_ms=clock_ms())
+
+    def pin(self, snapshot_id: str, reason: str, owner: str) -> None:
+        """Keep a snapshot until it is unpinned."""
+        removal.pin_snapshot(self.repository, snapshot_id, reason, owner=owner, now_ms=clock_ms())
+
+    def unpin(self, snapshot_id: str) -> int:
+        """Remove the pins of a snapshot, and return their number."""
+        return removal.unpin_snapshot(self.repository, snapshot_id)
+
+    def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
+        """Delete the objects that were unused during the grace period."""
+        grace_ms = GRACE_MS if grace_ms is None else grace_ms
+        return collect_garbage(self.repository, clock_ms(), grace_ms=grace_ms, dry_run=dry_run).to_message()
+
+    def read_history(self, record: RID | None = None, **filters: Any) -> GetHistoryResponse:
+        """Return the statements or versions that the fields of a `GetHistoryRequest` select."""
+        request = GetHistoryRequest(record=None if record is None else record.to_proto(), **filters)
+        return read_history(open_only_chain(self.repository, self._source.source_cluster), request)
+
+
+class CoordinatorRoute:
+    """A repository of the coordinator, which has the keys and checks the rights of the user."""
+
+    def __init__(self, source: Source) -> None:
+        self._name = source.repository
+        self._source_cluster = source.source_cluster
+        # Each call has its own timeout: a user waits for a list, but a change must not end with an unknown outcome.
+        self._connect = partial(connect_coordinator, source.coordinator)
+
+    def resolve_id(self, snapshot_id: str) -> str:
+        """Return the id of a snapshot that may be given as `latest`, for requests without a field for a cluster."""
+        return self.get(snapshot_id).summary.id if snapshot_id == LATEST or self._source_cluster else snapshot_id
+
+    def list_snapshots(self, _on_damaged_drill: Callable[[DamagedObject], None]) -> list[SnapshotSummary]:
+        """Return all snapshots, also those that have disappeared. The coordinator logs damaged records of drills."""
+        return to_protos(self._connect(TIMEOUT_S).snapshots.list(self._name))
+
+    def get(self, snapshot_id: str, *, with_window: bool = False) -> SnapshotDetails:
+        """Return a snapshot with its manifest."""
+        snapshots = self._connect(None if with_window else TIMEOUT_S).snapshots
+        return snapshots.get(
+            snapshot_id, repository=self._name, source_cluster=self._source_cluster, with_window=with_window
+        ).proto
+
+    def verify(self, snapshot_id: str, on_progress: Callable[[int, int], None]) -> VerifyProgress:
+        """Let the coordinator check every object of a snapshot."""
+        waits = pass_output(RepositoryWaitPrinter)()
+
+        def show_step(step: models.VerifyProgress) -> None:
+            waits.show(step.proto.repository_wait)
+            on_progress(step.pages_done, step.pages_total)
+
+        return (
+            self._connect(TIMEOUT_S).snapshots.verify(snapshot_id, repository=self._name, on_progress=show_step).proto
+        )
+
+    def delete(self, snapshot_id: str, *, force: bool) -> None:
+        """Delete a snapshot, or end the warnings about one that has disappeared."""
+        self._connect().snapshots.delete(snapshot_id, repository=self._name, force=force)
+
+    def pin(self, snapshot_id: str, reason: str, owner: str) -> None:
+        """Keep a snapshot and its copies until it is unpinned."""
+        self._connect().snapshots.pin(snapshot_id, reason, by=owner, repository=self._name)
+
+    def unpin(self, snapshot_id: str) -> int:
+        """Remove the pins of a snapshot, and return their number."""
+        return self._connect().snapshots.unpin(snapshot_id, repository=self._name)
+
+    def collect_garbage(self, grace_ms: int | None, *, dry_run: bool) -> CollectGarbageResponse:
+        """Delete the objects that were unused during the grace period."""
+        grace_s = None if grace_ms is None else grace_ms / 1000
+        return self._connect().retention.collect(repository=self._name, dry_run=dry_run, grace=grace_s).proto
+
+    def read_history(
+        self, *, since_ms: int | None = None, until_ms: int | None = None, **filters: Any
+    ) -> GetHistoryResponse:
+        """Return statements or versions, after the archive has received all confirmed writes."""
+        if self._source_cluster:
+            raise click.UsageError(
+                "--source-cluster needs --repository with an address. A coordinator shows its own cluster."
+            )
+        filters |= {"since": to_datetime(since_ms or 0), "until": to_datetime(until_ms or 0)}
+        return self._connect().snapshot_records.get_history(repository=self._name, **filters).proto

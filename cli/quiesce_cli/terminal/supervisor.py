@@ -1,0 +1,105 @@
+"""Keeps the child processes of `quiesce up` running, with one task for each, and stops them in order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import signal
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+from quiesce.errors import ExitCode
+from quiesce.text import format_duration
+from quiesce_cli.terminal.child_command import ChildCommand
+from quiesce_core.daemon.children import describe_exit_code
+
+COORDINATOR = "coordinator"
+INITIAL_BACKOFF_S = 0.5
+MAX_BACKOFF_S = 30.0
+# After this running time a child counts as healthy, and its next failure counts as the first one.
+HEALTHY_AFTER_S = 60.0
+STOP_TIMEOUT_S = 10.0
+# The coordinator stops first: it releases the lease of a running backup, and needs the nodes for that.
+COORDINATOR_GRACE_S = 5.0
+
+
+class Supervisor:
+    """Runs commands, by name, with their output in `<name>.log`. `print_message` prints a message for the user."""
+
+    def __init__(
+        self, commands: Mapping[str, Sequence[str]], log_directory: Path, print_message: Callable[[str], None]
+    ) -> None:
+        self._commands = commands
+        self._log_directory = log_directory
+        self._print_message = print_message
+        self._running: dict[str, ChildCommand] = {}
+        self._stop_requested = asyncio.Event()
+
+    @property
+    def pids(self) -> dict[str, int]:
+        """The process ids of the running processes by their names."""
+        return {name: child.pid for name, child in self._running.items()}
+
+    def stop(self) -> None:
+        """Stop all processes. A second call kills them at once."""
+        if self._stop_requested.is_set():
+            self._signal_children(signal.SIGKILL)
+        self._stop_requested.set()
+
+    async def run(self) -> None:
+        """Run the children until all of them have ended, and none will be started again."""
+        child_tasks = {name: asyncio.create_task(self._keep_running(name)) for name in self._commands}
+        stop_task = asyncio.create_task(self._stop_on_request(child_tasks))
+        try:
+            await asyncio.gather(*child_tasks.values())
+        finally:
+            for task in (stop_task, *child_tasks.values()):
+                task.cancel()
+
+    async def _keep_running(self, name: str) -> None:
+        clock, backoff_s = asyncio.get_running_loop().time, INITIAL_BACKOFF_S
+        while not self._stop_requested.is_set():
+            started_s = clock()
+            # In their own process groups, the children do not get Ctrl-C: this process stops them in order. They share
+            # its session, because Linux may ignore the idle priority of a worker beyond its session.
+            child = self._running[name] = await ChildCommand.spawn(
+                self._commands[name], log_path=self._log_directory / f"{name}.log", process_group=0
+            )
+            if self._stop_requested.is_set():
+                # The request came during the start.
+                child.terminate()
+            code = await child.wait()
+            del self._running[name]
+            if self._stop_requested.is_set():
+                return
+            ending, last_line = f"{name} {describe_exit_code(code)}", child.read_last_log_line()
+            if code == ExitCode.FINAL:
+                self._print_message(f"{ending}, and will not restart. Last line of its log: {last_line}")
+                return
+            if clock() - started_s >= HEALTHY_AFTER_S:
+                backoff_s = INITIAL_BACKOFF_S
+            self._print_message(
+                f"{ending}; it restarts in {format_duration(backoff_s)}. Last line of its log: {last_line}"
+            )
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(backoff_s):
+                    await self._stop_requested.wait()
+            backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+
+    async def _stop_on_request(self, child_tasks: Mapping[str, asyncio.Task[None]]) -> None:
+        """Stop the children after `stop` was called. `run` cancels this when all of them have ended."""
+        await self._stop_requested.wait()
+        if COORDINATOR in self._running:
+            self._running[COORDINATOR].terminate()
+            await asyncio.wait([child_tasks[COORDINATOR]], timeout=COORDINATOR_GRACE_S)
+        for name, child in self._running.items():
+            if name != COORDINATOR:
+                child.terminate()
+        await asyncio.sleep(STOP_TIMEOUT_S)
+        self._signal_children(signal.SIGKILL)
+        for name in self._running:
+            self._print_message(f"{name} did not stop in time, and was killed")
+
+    def _signal_children(self, signal_number: signal.Signals) -> None:
+        for child in self._running.values():
+            child.send_signal(signal_number)

@@ -1,0 +1,307 @@
+"""The paths for whole databases: /listDatabases and /database, and /export and /import for files in OrientDB's format.
+
+An export or import runs in a thread with its own event loop, because it computes much. An export also blocks while its
+client reads slowly: a pipe connects it to the answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import os
+import platform
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from http import HTTPStatus
+from importlib.metadata import version
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO, Any, cast
+from urllib.parse import quote
+
+import msgspec
+from starlette.responses import Response, StreamingResponse
+
+from quiesce.client import AsyncClient
+from quiesce.client.sql.statements import StatementThread
+from quiesce.errors import QuiesceError
+from quiesce.limits import HTTP_WAIT_S
+from quiesce.records.schema import Schema
+from quiesce.text import format_amount
+from quiesce.unicode import to_lower_case
+from quiesce.v1.access_pb2 import RIGHT_SCHEMA
+from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
+from quiesce.v1.orientdb_pb2 import ImportHeader
+from quiesce_cli.web.requests import WebRequest, build_json_response
+from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
+from quiesce_core.server.access import Caller
+
+# The version of OrientDB whose interface this is. Clients compare it.
+ORIENTDB_VERSION = "3.2.27"
+
+
+async def list_databases(request: WebRequest) -> Response:
+    """GET /listDatabases."""
+    names = [database.name for database in await request.session.client.raw.list_databases()]
+    return build_json_response({"@type": "d", "@version": 0, "databases": names})
+
+
+async def read_database(request: WebRequest) -> Response:
+    """GET /database/DATABASE."""
+    database = await request.session.client.raw.get_definition(request.get_path_argument(0))
+    return build_json_response(describe_database(database, request.session.user))
+
+
+async def create_database(request: WebRequest) -> Response:
+    """POST /database/DATABASE/STORAGE/TYPE. Storage and type have no effect: a cluster has one kind of database."""
+    database = await request.session.client.raw.create_database(request.get_path_argument(0))
+    return build_json_response(describe_database(database, request.session.user))
+
+
+async def drop_database(request: WebRequest) -> Response:
+    """DELETE /database/DATABASE."""
+    await request.session.client.drop_database(request.get_path_argument(0))
+    return Response(None, HTTPStatus.NO_CONTENT)
+
+
+def describe_database(database: Database, user: str) -> dict[str, Any]:
+    """Return the description of a database with its schema, in OrientDB's form."""
+    schema = Schema(database)
+    # Clients format dates like this, and expect these names.
+    values = {
+        "dateFormat": "yyyy-MM-dd",
+        "dateTimeFormat": "yyyy-MM-dd HH:mm:ss",
+        "localeCountry": "",
+        "localeLanguage": "en",
+        "charSet": "UTF-8",
+        "timezone": schema.time_zone_name,
+        "clusterSelection": None,
+        "minimumClusters": 1,
+        "conflictStrategy": None,
+    }
+    return {
+        "server": {
+            "version": ORIENTDB_VERSION,
+            "build": f"quiesce {version('quiesce')}",
+            "osName": platform.system(),
+            "osVersion": platform.release(),
+            "osArch": platform.machine(),
+            "conflictStrategies": ["version"],
+            "clusterSelectionStrategies": ["round-robin", "default", "balanced"],
+        },
+        "classes": [_describe_class(definition, schema) for definition in database.classes],
+        "clusters": [
+            {"id": cluster.id, "name": cluster.name, "records": cluster.records, "conflictStrategy": None}
+            | dict.fromkeys(("size", "filled", "maxSize", "files"), "-")
+            for cluster in database.clusters
+        ],
+        "currentUser": user,
+        "indexes": [
+            {"name": index.name, "configuration": _describe_index(index, schema)} for index in database.indexes
+        ],
+        "config": {
+            "values": [{"name": name, "value": value} for name, value in values.items()],
+            "properties": [{"name": "strictSql", "value": "true"}],
+        },
+    }
+
+
+def _describe_class(definition: ClassDefinition, schema: Schema) -> dict[str, Any]:
+    description: dict[str, Any] = {
+        "name": definition.name,
+        "superClass": definition.super_classes[0] if definition.super_classes else "",
+        "superClasses": list(definition.super_classes),
+        "alias": definition.short_name or None,
+        "abstract": definition.abstract,
+        "strictmode": definition.strict_mode,
+        "clusters": list(definition.cluster_ids) or [-1],
+        "defaultCluster": definition.default_cluster_id if definition.HasField("default_cluster_id") else -1,
+        "clusterSelection": definition.cluster_selection or "round-robin",
+        "records": schema.count_records(schema.list_cluster_ids(definition.name)),
+    }
+    if definition.properties:
+        description["properties"] = list(map(_describe_property, definition.properties))
+    indexes = [
+        index
+        for index in schema.definition.indexes
+        if to_lower_case(index.class_name) == to_lower_case(definition.name)
+    ]
+    if indexes:
+        description["indexes"] = [
+            {"name": index.name, "type": index.type, "fields": [index_field.name for index_field in index.fields]}
+            for index in indexes
+        ]
+    return description
+
+
+def _describe_property(definition: PropertyDefinition) -> dict[str, Any]:
+    linked = {"linkedClass": definition.linked_class, "linkedType": definition.linked_type}
+    return {
+        "name": definition.name,
+        **{name: value for name, value in linked.items() if value},
+        "type": definition.type,
+        "mandatory": definition.mandatory,
+        "readonly": definition.read_only,
+        "notNull": definition.not_null,
+        "min": definition.min if definition.HasField("min") else None,
+        "max": definition.max if definition.HasField("max") else None,
+        "regexp": definition.regexp if definition.HasField("regexp") else None,
+        "collate": definition.collate or "default",
+        "defaultValue": definition.default_value if definition.HasField("default_value") else None,
+    }
+
+
+def _describe_index(index: IndexDefinition, schema: Schema) -> dict[str, Any]:
+    owner = schema.find_class(index.class_name)
+    field_descriptions = [
+        {
+            "className": index.class_name,
+            "field": index_field.name,
+            "keyType": index_field.key_type,
+            "collate": index_field.collate or "default",
+        }
+        for index_field in index.fields
+    ]
+    return {
+        "type": index.type,
+        "name": index.name,
+        "indexDefinition": field_descriptions[0]
+        if len(field_descriptions) == 1
+        else {"className": index.class_name, "indexDefinitions": field_descriptions},
+        "clusters": []
+        if owner is None
+        else [schema.get_cluster(str(cluster_id)).name for cluster_id in owner.cluster_ids],
+        "algorithm": index.algorithm,
+        "metadata": msgspec.json.decode(index.metadata) if index.metadata else None,
+    }
+
+
+_CHUNK_BYTES = 64 << 10
+
+
+class ExportClientProxy:
+    """The client of the server's event loop, as an export in another thread uses it."""
+
+    def __init__(self, client: AsyncClient, thread: StatementThread) -> None:
+        self._client = client
+        self._thread = thread
+
+    async def scan_packed(self, database: str) -> AsyncGenerator[bytes]:
+        """Yield the messages of a scan. This blocks the thread, which has nothing else to do."""
+        batches = self._client.raw.scan_packed(database)
+
+        async def read_next_batch() -> bytes | None:
+            return await anext(batches, None)
+
+        try:
+            while (batch := self._thread.run(read_next_batch())) is not None:
+                yield batch
+        finally:
+            self._thread.start(batches.aclose())
+
+
+class ImportClientProxy:
+    """The client of the server's event loop, as an import in another thread uses it."""
+
+    def __init__(self, client: Any, loop: asyncio.AbstractEventLoop) -> None:
+        self._client = client
+        self._loop = loop
+
+    @property
+    def raw(self) -> ImportClientProxy:
+        """The proxy of `AsyncClient.raw`."""
+        return ImportClientProxy(self._client.raw, self._loop)
+
+    def database(self, name: str) -> ImportClientProxy:
+        """Return the proxy of a database's handle."""
+        return ImportClientProxy(self._client.database(name), self._loop)
+
+    def __getattr__(self, name: str) -> Callable[..., Awaitable[Any]]:
+        """Return a method that runs in the server's event loop. Several may run at once."""
+        method = getattr(self._client, name)
+
+        async def call_in_server_loop(*args: Any, **kwargs: Any) -> Any:
+            return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(method(*args, **kwargs), self._loop))
+
+        return call_in_server_loop
+
+
+async def handle_import(request: WebRequest) -> Response:
+    """POST /import/DATABASE: fill a database that has no records. The body is an export, compressed or not.
+
+    The database is replaced after the whole file is imported and checked. If the import fails, it stays as it is.
+    """
+    session = request.session
+    if session.client.credentials["ca"]:
+        # The nodes check this too, but only after the upload.
+        caller = Caller.from_user((await session.client.users.who_am_i()).proto)
+        caller.authorize_request(ImportHeader(database=session.database), RIGHT_SCHEMA)
+    client = cast("AsyncClient", ImportClientProxy(session.client, asyncio.get_running_loop()))
+    with contextlib.ExitStack() as upload:
+        # Otherwise many uploads at once could fill the disk.
+        slot = upload.enter_context(
+            await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
+        )
+        file = upload.enter_context(TemporaryFile(prefix="quiesce-import-"))
+        await request.save_body(file)
+        # From here on, the thread owns the slot and the file.
+        upload.pop_all()
+    context = contextvars.copy_context()
+    report = await slot.run_in_thread(lambda: context.run(_import_file, client, file, session.database))
+    return build_json_response(
+        {"responseText": f"Database imported correctly: {format_amount(report.records, 'records')}."}
+    )
+
+
+def _import_file(client: AsyncClient, file: IO[bytes], database: str) -> ImportReport:
+    """Import a temporary file, and close it."""
+    with file:
+        path = Path(f"/proc/self/fd/{file.fileno()}")
+        try:
+            return asyncio.run(import_database(client, path, database, ImportOptions(replace_empty=True)))
+        except QuiesceError as error:
+            raise error.replace_in_fields(str(path), "The body of the request") from error
+
+
+async def handle_export(request: WebRequest) -> Response:
+    """GET /export/DATABASE: the state of the database at one moment."""
+    session = request.session
+    slot = await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
+    thread, context = StatementThread(), contextvars.copy_context()
+    try:
+        read_fd, write_fd = os.pipe()
+    except OSError:
+        slot.release()
+        raise
+    # Without a reader, the next write ends the export.
+    reader = request.cleanup.enter_context(os.fdopen(read_fd, "rb", buffering=0))
+
+    def run_export() -> None:
+        try:
+            # The pipe breaks if the client leaves.
+            with contextlib.suppress(BrokenPipeError):
+                asyncio.run(export_database(ExportClientProxy(session.client, thread), session.database, write_fd))
+        finally:
+            os.close(write_fd)
+
+    exporting = asyncio.create_task(slot.run_in_thread(lambda: context.run(run_export)))
+    # If the client has left, asyncio would log an error that was never read.
+    exporting.add_done_callback(lambda task: task.cancelled() or task.exception())
+    content = asyncio.StreamReader()
+    pipe, _ = await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(content), reader)
+    request.cleanup.callback(pipe.close)
+    first_chunk = await content.read(_CHUNK_BYTES)
+    if not first_chunk:
+        # It has failed, and the client gets the error.
+        await exporting
+
+    async def stream_chunks() -> AsyncGenerator[bytes, None]:
+        chunk = first_chunk
+        while chunk:
+            yield chunk
+            chunk = await content.read(_CHUNK_BYTES)
+        # If it fails now, the connection breaks, so that the client does not take the file for complete.
+        await exporting
+
+    headers = {"Content-Disposition": f"attachment; filename={quote(session.database)}.gz"}
+    return StreamingResponse(stream_chunks(), headers=headers, media_type="application/x-gzip")

@@ -1,0 +1,125 @@
+"""The view Backups: the schedules, the latest jobs, and the buttons that start and cancel a backup.
+
+The buttons call the coordinator with the token of the user who has logged in. So the coordinator checks the right and
+writes the audit log, as it does for `quiesce backup`. This process only decides whether to show the buttons.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from quiesce.client import AsyncClient, AsyncCoordinator
+from quiesce.errors import DeadlineExceeded, InvalidRequest, NotAllowed
+from quiesce.limits import STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
+from quiesce.rpc.conversion import to_protos
+from quiesce.unicode import to_lower_case
+from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_CANCEL, Right
+from quiesce.v1.job_pb2 import Job
+from quiesce.v1.policy_pb2 import Policy
+from quiesce_cli.json_forms import format_enum
+from quiesce_cli.schedule_text import format_schedule
+from quiesce_cli.web.headlines import build_jobs_headline
+from quiesce_cli.web.requests import WebRequest
+from quiesce_core.server.access import Caller
+
+
+async def fetch_jobs(client: AsyncClient, coordinator: AsyncCoordinator) -> dict[str, Any]:
+    """Return the schedules, the latest backups, and whether the user of these clients may start and cancel one."""
+    policy_models, job_models, caller = await asyncio.gather(
+        coordinator.policies.list(), coordinator.backups.list(limit=STATUS_RECENT_JOBS), _fetch_caller(client)
+    )
+    policies = to_protos(policy_models)
+    jobs = to_protos(job_models)
+    return {
+        "answer": build_jobs_headline(jobs, policies),
+        "schedules": [_describe_schedule(policy) for policy in policies[:STATUS_POLICIES]],
+        "hidden": max(len(policies) - STATUS_POLICIES, 0),
+        "jobs": [_describe_job(job) for job in jobs],
+        "may_start": _has_rights(caller, RIGHT_BACKUP),
+        "may_cancel": _has_rights(caller, RIGHT_BACKUP, RIGHT_CANCEL),
+    }
+
+
+async def start_backup(request: WebRequest, coordinator: AsyncCoordinator) -> dict[str, Any]:
+    """Start a backup of all databases into the main repository, and return the id of its job.
+
+    Raises:
+        NotAllowed: the user lacks the right `backup`.
+        LeaseInUse: another backup is running.
+        QuiesceError: the other refusals of `Backups.Create`.
+    """
+    _require_json(request)
+    try:
+        async with asyncio.timeout(STATUS_REQUEST_S):
+            job = await coordinator.backups.create()
+    except TimeoutError:
+        raise DeadlineExceeded(operation="The start of the backup", seconds=STATUS_REQUEST_S) from None
+    return {"job_id": job.id}
+
+
+async def cancel_backup(request: WebRequest, coordinator: AsyncCoordinator) -> dict[str, Any]:
+    """Cancel the backup whose job id is in the path. Return its final state, because it may have succeeded first.
+
+    Raises:
+        NotAllowed: the user lacks the right `backup` or `cancel`.
+        UnknownJob: no backup has this id.
+    """
+    _require_json(request)
+    job = (await coordinator.backups.cancel(request.get_path_argument(1))).proto
+    return {"state": format_enum(job, "state")}
+
+
+def _require_json(request: WebRequest) -> None:
+    """Refuse a request that a form of another site could have sent.
+
+    The server has already refused foreign requests by their headers `Origin` and `Sec-Fetch-Site`. But an old browser
+    or a proxy may omit both, and a cluster without users needs no cookie. A foreign page can send this media type only
+    after a CORS preflight, which this server never allows.
+    """
+    media_type = to_lower_case(request.headers.get("content-type", "").partition(";")[0].strip())
+    if media_type != "application/json":
+        raise InvalidRequest(detail="this request needs the header `Content-Type: application/json`")
+
+
+async def _fetch_caller(client: AsyncClient) -> Caller | None:
+    """Return the current rights of the client's user. None: the cluster has no users, and allows everything."""
+    if not client.credentials["ca"]:
+        return None
+    return Caller.from_user((await client.users.who_am_i()).proto)
+
+
+def _has_rights(caller: Caller | None, *rights: Right.ValueType) -> bool:
+    if caller is None:
+        return True
+    try:
+        for right in rights:
+            caller.require_right(right)
+    except NotAllowed:
+        return False
+    return True
+
+
+def _describe_schedule(policy: Policy) -> dict[str, Any]:
+    return {
+        "name": policy.spec.name,
+        "timing": format_schedule(policy.spec.schedule),
+        "paused": policy.paused,
+        "next_ms": policy.next_ms,
+        "last_success_ms": policy.last_success_ms,
+        "failures": policy.failures,
+    }
+
+
+def _describe_job(job: Job) -> dict[str, Any]:
+    return {
+        "id": job.id,
+        "state": format_enum(job, "state"),
+        "policy": job.policy,
+        "started_ms": job.started_ms,
+        "ended_ms": job.ended_ms,
+        "node_id": job.backup.node_id,
+        "drained": job.backup.drained,
+        "snapshot_id": job.snapshot_id,
+        "error": job.error.message,
+    }

@@ -1,0 +1,250 @@
+"""The service `quiesce.v1.Query`: SQL for gRPC clients, with the sessions and the limits of the HTTP interface."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncGenerator, Generator, Iterator
+from pathlib import Path
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import grpc.aio
+
+from quiesce import reasons
+from quiesce.client import AsyncClient
+from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
+from quiesce.errors import DeadlineExceeded, NotAuthenticated, wrap_errors_after_change
+from quiesce.limits import HTTP_REQUESTS, HTTP_STATEMENT_S
+from quiesce.records import Document, RecordKind, encode_columns, encode_document
+from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST
+from quiesce.rpc.tls import TrustedAuthorities
+from quiesce.sql.rows import RecordRow, SqlRow
+from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
+from quiesce_cli.web.capacity import WebCapacity
+from quiesce_cli.web.record_json import convert_rid_strings, decode_submitted_document
+from quiesce_cli.web.sessions import WebSessions
+from quiesce_core.server.access import CALLER, Authorizer, Caller
+from quiesce_core.server.admission import get_max_response_bytes
+from quiesce_core.server.calls import Context, get_peer_host
+from quiesce_core.server.server import RpcServer
+from quiesce_core.server.shares import SOLE_USER
+
+QUERY_SERVICE = "quiesce.v1.Query"
+# Rows travel in messages of about this size, so that the first ones arrive early.
+_BATCH_BYTES = 256 << 10
+# New roles of a user count after this time. Lost ones count at once, because the nodes check them, too.
+_CALLER_TTL_S = 10.0
+
+
+class QueryService(query_pb2_grpc.QueryServicer):
+    """Runs statements in this process, as a client of the cluster with the token of the caller.
+
+    Args:
+        sessions: keeps the clients for the tokens.
+        capacity: has the slots for statements.
+        cluster: addresses of the cluster's nodes.
+        shared: the client for all callers, if the cluster has no users.
+    """
+
+    def __init__(self, sessions: WebSessions, capacity: WebCapacity, cluster: str, shared: AsyncClient) -> None:
+        self._sessions = sessions
+        self._capacity = capacity
+        self._cluster = cluster
+        self._shared = None if shared.credentials["ca"] else shared
+        self._credentials = shared.credentials
+        # The user of each client, and when to ask for it again.
+        self._callers: WeakKeyDictionary[AsyncClient, tuple[Caller, float]] = WeakKeyDictionary()
+
+    def create_authorizer(self) -> Authorizer | None:
+        """Return the guard that finds the caller before a request is read. The nodes check the rights again."""
+        if self._shared is not None:
+            return None
+        authorizer = Authorizer(TrustedAuthorities(Path(self._credentials["ca"])).load_certificates)
+        authorizer.authenticate_user = self._find_caller
+        return authorizer
+
+    async def _find_caller(self, token: str, _confirmed: bool) -> Caller:
+        # The nodes have the token confirmed, for each read and write of the statement.
+        with self._use_client(token) as client:
+            caller, expires_s = self._callers.get(client, (None, 0.0))
+            if caller is None or expires_s < time.monotonic():
+                caller = Caller.from_user((await client.users.who_am_i()).proto)
+                self._callers[client] = caller, time.monotonic() + _CALLER_TTL_S
+            return caller
+
+    @contextlib.contextmanager
+    def _use_client(self, token: str) -> Iterator[AsyncClient]:
+        """Provide the client for a token. Raises NotAuthenticated."""
+        if self._shared is not None:
+            yield self._shared
+            return
+        # A client without a token would have the rights of this process.
+        if not token.strip():
+            raise NotAuthenticated(detail="the call has no token")
+        with contextlib.ExitStack() as cleanup:
+            client = self._sessions.get_client_for_token(token, self._create_client, cleanup)
+            try:
+                yield client
+            except NotAuthenticated:
+                self._sessions.drop_login(client)
+                raise
+
+    def _create_client(self, token: str) -> AsyncClient:
+        return AsyncClient(self._cluster, name="web, gRPC", **self._credentials | {"token": token})
+
+    async def Select(  # noqa: N802
+        self, request: query_pb2.SelectRequest, context: Context
+    ) -> AsyncGenerator[query_pb2.SelectResponse, None]:
+        """Yield the rows of a SELECT in batches."""
+        deadline_s, max_bytes = _compute_deadline_s(), min(_BATCH_BYTES, get_max_response_bytes(request))
+
+        def compute_batches() -> Generator[query_pb2.SelectResponse]:
+            values, named = _decode_parameters(request.parameters)
+            rows = execute_query(client.raw, thread, request.database, request.statement, values, named)
+            with contextlib.closing(rows):
+                yield from _batch_rows(rows, max_bytes)
+
+        async with (
+            self._admit_call(context, streams=True) as (client, thread),
+            contextlib.aclosing(thread.stream_rows(compute_batches)) as batches,
+        ):
+            while True:
+                async with _enforce_deadline(deadline_s):
+                    batch = await anext(batches, None)
+                if batch is None:
+                    return
+                yield batch
+
+    async def Command(self, request: query_pb2.CommandRequest, context: Context) -> query_pb2.CommandResponse:  # noqa: N802
+        """Run a statement that changes something, or a script."""
+
+        async def run_statement(admitted: asyncio.Event) -> query_pb2.CommandResponse:
+            deadline_s = _compute_deadline_s()
+            async with self._admit_call(context, streams=False) as (client, thread), _enforce_deadline(deadline_s):
+                admitted.set()
+                return await thread.run_statement(lambda: _run_command(client, thread, request))
+
+        admitted = asyncio.Event()
+        running = asyncio.create_task(run_statement(admitted))
+        # If the caller has disconnected, asyncio would log an error that was never read.
+        running.add_done_callback(lambda task: task.cancelled() or task.exception())
+        try:
+            return await asyncio.shield(running)
+        finally:
+            # A change that has begun is completed. One that still waits must not outlive the slot of its call.
+            if not admitted.is_set():
+                running.cancel()
+
+    @contextlib.asynccontextmanager
+    async def _admit_call(
+        self, context: Context, *, streams: bool
+    ) -> AsyncGenerator[tuple[AsyncClient, StatementThread], None]:
+        """Wait for a slot, and provide the client of the caller and the thread for its statement.
+
+        Raises:
+            NotAuthenticated: the call has no valid token.
+            ServerOverloaded: there was no slot in time.
+        """
+        authorization, caller = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, ""), CALLER.get()
+        has_token = isinstance(authorization, str) and authorization.startswith(BEARER)
+        with self._use_client(str(authorization).removeprefix(BEARER) if has_token else "") as client:
+            FORWARDED_HOST.set(get_peer_host(context))
+            principal = SOLE_USER if caller is None else caller.principal
+            async with self._capacity.admit_statement(principal, streams=streams) as thread:
+                yield client, thread
+
+
+def _run_command(
+    client: AsyncClient, thread: StatementThread, request: query_pb2.CommandRequest
+) -> query_pb2.CommandResponse:
+    result = execute_command(
+        client.raw, thread, request.database, request.statement, *_decode_parameters(request.parameters)
+    )
+    created = [
+        record_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)
+        for row in result.records
+        if isinstance(row, RecordRow)
+    ]
+    with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
+        response = query_pb2.CommandResponse(count=result.count, created=created, batches=result.batches)
+        size_bytes, limit = response.ByteSize(), get_max_response_bytes(request)
+        # Row by row, because the memory of messages is not Python's, and so does not count for the statement.
+        for message in map(row_to_message, result.rows):
+            if size_bytes > limit:
+                break
+            response.rows.append(message)
+            size_bytes += message.ByteSize()
+        if response.ByteSize() > limit:
+            raise reasons.max_response_bytes_exceeded(limit=limit)
+    return response
+
+
+def _compute_deadline_s() -> float:
+    return asyncio.get_running_loop().time() + HTTP_STATEMENT_S
+
+
+@contextlib.asynccontextmanager
+async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None, None]:
+    """Raise DeadlineExceeded at this time of the event loop."""
+    try:
+        async with asyncio.timeout_at(deadline_s):
+            yield
+    except TimeoutError:
+        raise DeadlineExceeded(operation="The statement", seconds=HTTP_STATEMENT_S) from None
+
+
+def _batch_rows(rows: Iterator[SqlRow], max_bytes: int) -> Iterator[query_pb2.SelectResponse]:
+    """Yield messages of at most `max_bytes` bytes, unless a single row is larger."""
+    batch, size_bytes = query_pb2.SelectResponse(), 0
+    for row in rows:
+        message = row_to_message(row)
+        # Each row has a tag and a length of up to 5 bytes.
+        row_bytes = message.ByteSize() + 6
+        if batch.rows and size_bytes + row_bytes > max_bytes:
+            yield batch
+            batch, size_bytes = query_pb2.SelectResponse(), 0
+        batch.rows.append(message)
+        size_bytes += row_bytes
+    if batch.rows:
+        yield batch
+
+
+def create_query_server(address: str, certificate: tuple[bytes, bytes] | None, service: QueryService) -> RpcServer:
+    """Return the server for gRPC clients. `certificate` is the key and the certificate; None: plain text."""
+    credentials = None if certificate is None else grpc.ssl_server_credentials([certificate])
+    server = RpcServer(address, credentials=lambda: credentials, make_authorizer=service.create_authorizer)
+    intake = server.create_intake(server.admission.create_pool("query_calls", HTTP_REQUESTS))
+    query_pb2_grpc.add_QueryServicer_to_server(service, intake.as_server)
+    return server
+
+
+def _decode_parameters(text: bytes) -> tuple[list[Any], dict[str, Any]]:
+    """Return the values for `?` and for `:name`. Raises InvalidDocument."""
+    if not text:
+        return [], {}
+    if text.lstrip().startswith(b"["):
+        return convert_rid_strings(decode_submitted_document(b'{"?":%b}' % text, where="`parameters`")["?"]), {}
+    return [], dict(convert_rid_strings(decode_submitted_document(text, where="`parameters`")))
+
+
+def row_to_message(row: SqlRow) -> query_pb2.Row:
+    """Return a row as clients get it."""
+    if not isinstance(row, RecordRow):
+        return query_pb2.Row(body=encode_columns(_replace_rows_with_links(dict(row.items())), where="the row"))
+    blob = row.kind is RecordKind.BLOB
+    body = row.document["value"] if blob else encode_document(row.document)
+    if row.rid.position < 0:
+        # The transaction has not kept this new record, so it has no id.
+        return query_pb2.Row(body=body)
+    return query_pb2.Row(id=row.rid.to_proto(), version=row.version, kind=row.kind.value, body=body)
+
+
+def _replace_rows_with_links(value: Any) -> Any:
+    """Return a computed value as a record could hold it: a record in it becomes a link."""
+    if isinstance(value, SqlRow):
+        return value.rid or Document((name, _replace_rows_with_links(item)) for name, item in value.items())
+    if type(value) in (dict, Document):
+        return type(value)((name, _replace_rows_with_links(item)) for name, item in value.items())
+    return [_replace_rows_with_links(item) for item in value] if type(value) in (list, tuple) else value

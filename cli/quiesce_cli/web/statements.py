@@ -1,0 +1,273 @@
+"""The paths /command and /query: run SQL, and return the rows as JSON, as a graph, or as CSV.
+
+Everything here except for the two path functions runs in a worker thread, from the parser to the text of the answer.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
+from decimal import Decimal
+from http import HTTPStatus
+from typing import Any
+
+from starlette.responses import Response
+
+from quiesce.client.sql.statements import StatementThread, execute_command, execute_query
+from quiesce.errors import InvalidRequest, StatementNotSupported, UnknownClass
+from quiesce.records import RID, RawRecord
+from quiesce.records.schema import Schema
+from quiesce.sql.database_access import fetch_records
+from quiesce.sql.execution import StatementResult, WriteStatement
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import is_script, parse_statement
+from quiesce.sql.rows import RecordRow, SqlRow
+from quiesce.sql.scripts import build_plan_row, build_result_rows
+from quiesce.sql.syntax import ClassTarget, Explain, Literal, Projection, QueryTarget, Select
+from quiesce.unicode import to_lower_case
+from quiesce_cli.web.record_json import convert_rid_strings, decode_submitted_json, graph_element_to_json, row_to_json
+from quiesce_cli.web.requests import JSON, ResponseBuffer, WebRequest, encode_json
+
+# OrientDB's default limit for /query. /command has none.
+DEFAULT_QUERY_LIMIT = 20
+
+
+@dataclass(frozen=True, slots=True)
+class SubmittedStatement:
+    """A statement with its parameters, as a request contains them."""
+
+    text: str
+    values: tuple[Any, ...] = ()
+    named: dict[str, Any] = field(default_factory=dict)
+    graph: bool = False
+    # The maximum number of rows, unless the statement has a LIMIT; None: no limit.
+    limit: int | None = None
+
+
+async def run_query(request: WebRequest) -> Response:
+    """GET /query/DATABASE/sql/TEXT/LIMIT: run a statement that only reads."""
+    return await _respond_to_statement(
+        request, _parse_statement_request(request, b"", DEFAULT_QUERY_LIMIT), read_only=True
+    )
+
+
+async def run_command(request: WebRequest) -> Response:
+    """POST /command/DATABASE/sql/TEXT/LIMIT: run any statement. A body replaces the text in the path."""
+    statement = await request.parse_body(lambda body: _parse_statement_request(request, body, None))
+    return await _respond_to_statement(request, statement, read_only=False)
+
+
+def refuse_fetch_plan(fetch_plan: str) -> None:
+    """Check that a fetch plan asks for no linked records. `*:0` is OrientDB's default.
+
+    Raises:
+        StatementNotSupported: it asks for some.
+    """
+    if fetch_plan.strip() not in ("", "*:0"):
+        raise StatementNotSupported(
+            what=f"The fetch plan {fetch_plan[:50]}", instead=": select the linked fields, as in SELECT country.name"
+        )
+
+
+def _parse_statement_request(request: WebRequest, body: bytes, default_limit: int | None) -> SubmittedStatement:
+    language = request.get_path_argument(1, "sql")
+    if to_lower_case(language) != "sql":
+        raise StatementNotSupported(what=f"the language {language[:50]}", instead=": use sql")
+    refuse_fetch_plan(request.get_path_argument(4))
+    text: Any = request.get_path_argument(2)
+    parameters = mode = None
+    if body.lstrip()[:1] == b"{":
+        payload = decode_submitted_json(body, dict[str, Any])
+        text, parameters, mode = payload.get("command", ""), payload.get("parameters"), payload.get("mode")
+        refuse_fetch_plan(str(payload.get("fetchPlan") or ""))
+    elif body.strip():
+        try:
+            text = body.decode()
+        except UnicodeDecodeError as error:
+            raise InvalidRequest(detail=f"the statement is not UTF-8: {error}") from None
+    if not isinstance(text, str) or not text.strip():
+        raise InvalidRequest(detail="it contains no statement")
+    limit = request.get_path_argument(3)
+    if not re.fullmatch(r"(-?\d{1,9})?", limit):
+        raise InvalidRequest(detail=f"the limit `{limit[:50]}` is not a number")
+    max_rows = int(limit) if limit else default_limit
+    values = convert_rid_strings(parameters)
+    return SubmittedStatement(
+        text.strip().rstrip("; \r\n\t"),
+        tuple(values) if isinstance(values, list) else (),
+        values if isinstance(values, dict) else {},
+        mode == "graph",
+        None if max_rows is None or max_rows < 0 else max_rows,
+    )
+
+
+async def _respond_to_statement(request: WebRequest, statement: SubmittedStatement, *, read_only: bool) -> Response:
+    as_csv = "text/csv" in request.headers.get("accept", "") and not statement.graph
+
+    def render_body(thread: StatementThread) -> bytes:
+        run = StatementExecution(request, thread, statement, read_only=read_only)
+        return run.render_graph() if statement.graph else run.render_csv() if as_csv else run.render_json()
+
+    body = await request.run_in_thread(render_body)
+    if as_csv:
+        headers = {"Content-Disposition": 'attachment; filename="data.csv"'}
+        return Response(body, HTTPStatus.OK, headers, media_type="text/csv; charset=utf-8")
+    return Response(body, HTTPStatus.OK, media_type=JSON)
+
+
+class StatementExecution:
+    """One run of a statement in its thread."""
+
+    def __init__(
+        self, request: WebRequest, thread: StatementThread, submitted: SubmittedStatement, *, read_only: bool = False
+    ) -> None:
+        self._request = request
+        self._session = request.session
+        self._thread = thread
+        self._submitted = submitted
+        self._read_only = read_only
+        self._started_s = time.monotonic()
+        self._batches = 0
+
+    # --- the forms of the answer
+
+    def render_json(self) -> bytes:
+        """Return the rows as a list."""
+        body = ResponseBuffer()
+        body.write(b'{"result":[')
+        body.write_json_items(map(row_to_json, self.execute()))
+        body.write(b"]" + self._format_json_trailer())
+        return body.to_bytes()
+
+    def render_csv(self) -> bytes:
+        """Return the fields without attributes. The columns are those of all rows, so the rows stay in memory."""
+        rows = []
+        columns: dict[str, None] = {}
+        for row in self.execute():
+            cells = {name: _format_csv_cell(value) for name, value in row_to_json(row).items() if name[:1] != "@"}
+            columns |= dict.fromkeys(cells)
+            rows.append(cells)
+        body = ResponseBuffer()
+        body.write(
+            ",".join(_quote_csv(name) if set(name) & set(',"\r\n') else name for name in columns).encode() + b"\r\n"
+        )
+        for cells in rows:
+            body.write(",".join(cells.get(name, "") for name in columns).encode() + b"\r\n")
+        return body.to_bytes()
+
+    def render_graph(self) -> bytes:
+        """Return the vertices and the edges of `collect_subgraph` as two lists."""
+        vertices, edges = self.collect_subgraph()
+        body = ResponseBuffer()
+        body.write(b'{"graph":{"vertices":[')
+        body.write_json_items(map(graph_element_to_json, vertices))
+        body.write(b'],"edges":[')
+        body.write_json_items(map(graph_element_to_json, edges))
+        body.write(b"]}" + self._format_json_trailer())
+        return body.to_bytes()
+
+    def collect_subgraph(self) -> tuple[list[RecordRow], list[RecordRow]]:
+        """Return the vertices and edges of the result, the ends of the edges, and the edges between the vertices."""
+        schema = self._fetch_schema()
+        records = [row for row in self.execute() if isinstance(row, RecordRow)]
+        vertices = {row.rid: row for row in records if schema.is_subclass(row.class_name or "", "V")}
+        edges = {row.rid: row for row in records if schema.is_subclass(row.class_name or "", "E")}
+        endpoints = {
+            end for edge in edges.values() for end in (edge.get("out"), edge.get("in")) if isinstance(end, RID)
+        }
+        vertices |= self._read_records(endpoints - vertices.keys(), schema)
+        # An edge between two of the vertices is in the `out_` field of one and in the `in_` field of the other.
+        inner_edge_rids = _collect_edge_rids(vertices.values(), "out_") & _collect_edge_rids(vertices.values(), "in_")
+        inner_edges = self._read_records(inner_edge_rids - edges.keys() - vertices.keys(), schema)
+        edges |= {rid: row for rid, row in inner_edges.items() if schema.is_subclass(row.class_name or "", "E")}
+        return [*vertices.values()], [*edges.values()]
+
+    def _format_json_trailer(self) -> bytes:
+        elapsed_ms = (time.monotonic() - self._started_s) * 1_000
+        return format_batch_count(self._batches) + b',"elapsedMs":%d}' % elapsed_ms
+
+    def _read_records(self, rids: Iterable[RID], schema: Schema) -> dict[RID, RecordRow]:
+        """Read records, in their current state. Records that do not exist are left out."""
+        records = fetch_records(self._get_records, sorted(rids))
+        return {record.rid: RecordRow.from_record(record, schema.time_zone) for record in records}
+
+    def _get_records(self, rids: Sequence[RID]) -> Iterable[RawRecord]:
+        response = self._thread.run(self._session.client.raw.get(self._session.database, rids))
+        return map(RawRecord.from_proto, response.records)
+
+    # --- the rows
+
+    def execute(self) -> Iterator[SqlRow]:
+        """Run the statement. The rows of a query are computed when they are read."""
+        submitted = self._submitted
+        if is_script(submitted.text) and not self._read_only:
+            result = self._run_change(submitted.text, submitted.values, submitted.named)
+            return iter(result.rows)
+        statement = parse_statement(submitted.text, parameters=Parameters(submitted.values, submitted.named))
+        self._request.read_only = isinstance(statement, Select)
+        if isinstance(statement, Select):
+            return self._execute_select(
+                statement if statement.limit is not None else replace(statement, limit=submitted.limit)
+            )
+        if isinstance(statement, Explain):
+            return iter([build_plan_row(statement.select, self._fetch_schema())])
+        if not isinstance(statement, WriteStatement):
+            raise StatementNotSupported(what=f"{submitted.text.split()[0].upper()[:50]} over HTTP", instead="")
+        if self._read_only:
+            raise InvalidRequest(detail=f"Cannot execute query on non idempotent statement: {submitted.text[:200]}")
+        return iter(build_result_rows(statement, self._run_change(statement)))
+
+    def _run_change(
+        self, statement: str | WriteStatement, values: Sequence[Any] = (), named: dict[str, Any] | None = None
+    ) -> StatementResult:
+        result = execute_command(
+            self._session.client.raw, self._thread, self._session.database, statement, values, named
+        )
+        self._request.changed |= result.has_changed
+        self._batches = result.batches
+        return result
+
+    def _execute_select(self, select: Select) -> Iterator[SqlRow]:
+        client, database = self._session.client, self._session.database
+        selects_users = isinstance(select.target, ClassTarget) and to_lower_case(select.target.name) == "ouser"
+        has_rows = False
+        try:
+            for row in execute_query(client.raw, self._thread, database, select):
+                has_rows = True
+                yield row
+        except UnknownClass:
+            if not selects_users:
+                raise
+        if selects_users and not has_rows:
+            # Studio looks for its user in the class OUser, where only imported databases have users. Without this row
+            # it would store new settings each time that it shows a graph.
+            columns = {"name": self._session.user, "status": "ACTIVE"}
+            user = Select(tuple(Projection(Literal(value), name) for name, value in columns.items()))
+            yield from execute_query(client.raw, self._thread, database, replace(select, target=QueryTarget(user)))
+
+    def _fetch_schema(self) -> Schema:
+        return Schema(self._thread.run(self._session.client.raw.get_definition(self._session.database)))
+
+
+def format_batch_count(batches: int) -> bytes:
+    """Return the entry of an answer which says that the changes were not one write. It is empty if they were."""
+    return b',"batches":%d' % batches if batches > 1 else b""
+
+
+def _collect_edge_rids(vertices: Iterable[RecordRow], prefix: str) -> set[RID]:
+    fields = (value for row in vertices for name, value in row.items() if name.startswith(prefix))
+    return {link for value in fields if isinstance(value, list) for link in value if isinstance(link, RID)}
+
+
+def _format_csv_cell(value: Any) -> str:
+    """Return a value for CSV. As in OrientDB, everything except for numbers is in quotes."""
+    if value is None:
+        return ""
+    text = value if isinstance(value, str) else encode_json(value).decode()
+    return text if isinstance(value, int | float | Decimal) and not isinstance(value, bool) else _quote_csv(text)
+
+
+def _quote_csv(text: str) -> str:
+    return '"' + text.replace('"', '""') + '"'

@@ -1,0 +1,285 @@
+"""Contexts: which addresses a command uses, and what the file of the user survives."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import click
+import pytest
+
+from quiesce import reasons
+from quiesce.contexts import ClusterContext, Contexts, get_contexts_path
+from quiesce.errors import FileUnusable, Unavailable
+from quiesce_cli.context_file import write_contexts
+from quiesce_cli.terminal import main, options
+from quiesce_cli.terminal.clients import connect_cluster
+from quiesce_cli.terminal.commands.access import context
+from quiesce_cli.terminal.commands.data import databases
+from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_core.server.certificates import create_authority
+from tests.support.tools.output import install_probe_command
+
+PROD = ["--cluster", "p:1,p:2", "--coordinator", "p:3", "--insecure"]
+
+
+@pytest.fixture(autouse=True)
+def file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """The file of contexts, which does not exist yet."""
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
+    for name in ("QUIESCE_CLUSTER", "QUIESCE_COORDINATOR", "QUIESCE_CERTIFICATES", "QUIESCE_CA", "QUIESCE_TOKEN"):
+        monkeypatch.delenv(name, raising=False)
+    return get_contexts_path()
+
+
+@pytest.fixture(autouse=True)
+def answering(monkeypatch: pytest.MonkeyPatch) -> dict[str, str]:
+    """The ids of the clusters that answer, by their addresses."""
+    ids: dict[str, str] = {}
+    # Nothing listens at the addresses of these tests.
+    monkeypatch.setattr(databases, "connect_cluster", lambda addresses: connect_cluster(addresses, timeout_s=0.2))
+    for module in (options, context):
+        monkeypatch.setattr(module, "fetch_cluster_id", lambda addresses, _: ids.get(addresses, ""))
+    return ids
+
+
+def describe_addresses(addresses: str) -> str:
+    """Return what `used` records. A test may replace this function."""
+    return addresses
+
+
+@pytest.fixture
+def used(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The addresses that the command `probe sub` has used."""
+    seen: list[str] = []
+
+    @click.group()
+    @cluster_option
+    @coordinator_option
+    def probe(cluster: str, coordinator: str) -> None:
+        pass
+
+    @probe.command()
+    @cluster_option
+    @coordinator_option
+    def sub(cluster: str, coordinator: str) -> None:
+        seen[:] = map(describe_addresses, (cluster, coordinator))
+
+    install_probe_command(monkeypatch, probe)
+    return seen
+
+
+def test_without_contexts_commands_use_this_machine(used: list[str], file: Path) -> None:
+    assert main.run(["probe", "sub"]) == 0
+    assert used == ["127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103", "127.0.0.1:7100"]
+    assert not file.exists()
+
+
+def test_the_first_context_is_the_current_one(used: list[str]) -> None:
+    assert main.run(["context", "add", "prod", *PROD]) == 0
+    assert main.run(["context", "add", "dev", "--cluster", "d:1", "--coordinator", "d:3", "--insecure"]) == 0
+    assert main.run(["probe", "sub"]) == 0
+    assert used == ["p:1,p:2", "p:3"]
+    assert main.run(["context", "use", "dev"]) == 0
+    assert main.run(["probe", "sub"]) == 0
+    assert used == ["d:1", "d:3"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "environment", "expected"),
+    [
+        (["probe", "sub"], "", "p:1,p:2"),
+        (["probe", "sub"], "e:1", "e:1"),
+        # The option `--context` overrides the environment.
+        (["probe", "sub", "--context", "dev"], "e:1", "d:1"),
+        (["probe", "--context", "dev", "sub"], "e:1", "d:1"),
+        (["--context", "dev", "probe", "sub"], "", "d:1"),
+        (["probe", "sub", "--context", "dev", "--cluster", "o:1"], "e:1", "o:1"),
+        (["probe", "--cluster", "o:1", "sub", "--context", "dev"], "e:1", "o:1"),
+    ],
+)
+def test_address_precedence_is_option_environment_context(
+    used: list[str], monkeypatch: pytest.MonkeyPatch, arguments: list[str], environment: str, expected: str
+) -> None:
+    main.run(["context", "add", "prod", *PROD])
+    main.run(["context", "add", "dev", "--cluster", "d:1", "--coordinator", "d:3", "--insecure"])
+    monkeypatch.setenv("QUIESCE_CLUSTER", environment)
+    assert main.run(arguments) == 0
+    assert used[0] == expected
+
+
+@pytest.mark.parametrize(
+    ("options", "environment", "tokens"),
+    [
+        ([], {}, ("of prod", "of prod")),
+        (["--context", "test"], {}, ("of test", "of test")),
+        (["--context", "test"], {"QUIESCE_CLUSTER": "x:1", "QUIESCE_TOKEN": "other"}, ("of test", "of test")),
+        (["--cluster", "x:1"], {}, ("", "of prod")),
+        ([], {"QUIESCE_CLUSTER": "x:1"}, ("", "of prod")),
+        (["--cluster", "d:1"], {}, ("of dev", "of prod")),
+        ([], {"QUIESCE_TOKEN": "other"}, ("other", "other")),
+    ],
+)
+def test_each_cluster_gets_the_token_of_its_own_context(
+    used: list[str],
+    file: Path,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    options: list[str],
+    environment: dict[str, str],
+    tokens: tuple[str, str],
+) -> None:
+    """Two contexts have the same addresses."""
+    ca = str(create_authority(tmp_path))
+    contexts = {
+        name: {"cluster": f"{host}:1", "coordinator": f"{host}:3", "ca": ca, "token": f"of {name}"}
+        for name, host in (("dev", "d"), ("prod", "p"), ("test", "p"))
+    }
+    file.parent.mkdir(parents=True)
+    file.write_text(json.dumps({"current": "prod", "contexts": contexts}))
+    for name, value in environment.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(f"{__name__}.describe_addresses", lambda addresses: find_credentials(addresses)["token"])
+    assert main.run(["probe", "sub", *options]) == 0
+    assert tuple(used) == tokens
+
+
+def test_plain_text_to_other_machines_needs_a_choice(
+    file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main.run(["databases", "--cluster", "p:1"]) == reasons.plain_text_refused.exit_code
+    assert "QUIESCE_INSECURE=true" in capsys.readouterr().err
+    assert main.run(["context", "add", "prod", *PROD[:-1]]) != 0
+    assert "--insecure" in capsys.readouterr().err
+    assert main.run(["context", "add", "prod", *PROD]) == 0
+    assert main.run(["context", "add", "prod"]) == 0
+    assert main.run(["databases"]) == Unavailable.exit_code
+    monkeypatch.setenv("QUIESCE_INSECURE", "true")
+    assert main.run(["databases", "--cluster", "x:1"]) == Unavailable.exit_code
+
+
+def test_a_context_of_a_deleted_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", ca=str(tmp_path / "ca.crt"))}))
+    assert main.run(["databases", "--context", "shop"]) == FileUnusable.exit_code
+    assert "quiesce context remove shop" in capsys.readouterr().err
+
+
+def test_mutating_command_names_the_cluster(capsys: pytest.CaptureFixture[str]) -> None:
+    change = ["databases", "create", "shop", "--cluster", "127.0.0.1:9"]
+    main.run(change)
+    assert capsys.readouterr().err.startswith("Cluster: 127.0.0.1:9\n")
+    main.run(["context", "add", "prod", "--cluster", "127.0.0.1:9,127.0.0.1:10", "--coordinator", "127.0.0.1:9"])
+    main.run(change[:3])
+    assert "\nCluster: prod (127.0.0.1:9,…)\n" in capsys.readouterr().err
+    main.run(["databases"])
+    assert "prod" not in capsys.readouterr().err
+
+
+def test_another_cluster_at_the_same_address_is_not_changed(
+    answering: dict[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    answering["127.0.0.1:9"] = "old"
+    add = ["context", "add", "prod", "--cluster", "127.0.0.1:9", "--coordinator", "127.0.0.1:9"]
+    main.run(add)
+    answering["127.0.0.1:9"] = "restored"
+    assert main.run(["databases", "create", "shop"]) == reasons.context_outdated.exit_code
+    assert "for cluster old, but cluster restored answers" in capsys.readouterr().err
+    # Reads, and commands with an address, go to the cluster that answers. So does the context, if it is added again.
+    for change in (["databases"], ["databases", "create", "shop", "--cluster", "127.0.0.1:9"]):
+        assert main.run(change) == Unavailable.exit_code
+    # This is the command that the error names.
+    assert main.run(add[:3]) == 0
+    assert main.run(["databases", "create", "shop"]) == Unavailable.exit_code
+
+
+def test_a_command_on_a_repository_needs_no_addresses(
+    file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file.parent.mkdir(parents=True)
+    file.write_text("broken")
+    main.run(["snapshots", "list", "--repository", str(tmp_path)])
+    assert "there is no repository there" in capsys.readouterr().err
+    main.run(["snapshots", "list"])
+    assert "FileUnusable" in capsys.readouterr().err
+
+
+def test_contexts_file_is_readable_only_by_owner(file: Path) -> None:
+    assert main.run(["context", "add", "prod", *PROD]) == 0
+    assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o600, 0o700)
+    assert [path.name for path in file.parent.iterdir()] == [file.name]
+
+
+def test_a_removed_context_is_not_used(used: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    main.run(["context", "add", "prod", *PROD])
+    assert main.run(["context", "remove", "prod"]) == 0
+    assert "The current context is `local` now." in capsys.readouterr().out
+    assert main.run(["probe", "sub"]) == 0
+    assert used[1] == "127.0.0.1:7100"
+
+
+def test_local_context_always_exists(used: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    main.run(["context", "add", "prod", *PROD])
+    assert main.run(["context", "use", "local"]) == 0
+    assert main.run(["probe", "sub"]) == 0
+    assert used[1] == "127.0.0.1:7100"
+    assert main.run(["context", "remove", "local"]) == 2
+    # `add` changes it, for example for other ports. `remove` restores the default.
+    main.run(["context", "add", "local", "--cluster", "127.0.0.1:8101", "--coordinator", "127.0.0.1:8100"])
+    assert main.run(["probe", "sub"]) == 0
+    assert used[1] == "127.0.0.1:8100"
+    capsys.readouterr()
+    assert main.run(["context", "remove", "local"]) == 0
+    assert main.run(["context"]) == 0
+    assert re.search(r"^\*\s+local\s+127.0.0.1:7100", capsys.readouterr().out, re.MULTILINE)
+
+
+def test_an_unknown_context_is_refused(used: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    main.run(["context", "add", "prod", *PROD])
+    for arguments in (["context", "use", "prd"], ["context", "remove", "prd"], ["probe", "sub", "--context", "prd"]):
+        assert main.run(arguments) == reasons.unknown_context.exit_code
+        assert "The contexts are: local, prod." in capsys.readouterr().err
+    assert used == []
+
+
+@pytest.mark.parametrize(
+    ("content", "said"),
+    [
+        (b'{\n "current": "a",\n', "line 3, column 1"),
+        (b"\xff", "utf-8"),
+        (b'{"contexts": {"a": {"cluster": 1, "coordinator": "b:1"}}}', "got `int`"),
+        (b'{"current": "gone"}', "`gone`"),
+    ],
+)
+def test_invalid_contexts_file_error_names_the_line(
+    used: list[str], file: Path, content: bytes, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file.parent.mkdir(parents=True)
+    file.write_bytes(content)
+    assert main.run(["probe", "sub", "--output", "json"]) == FileUnusable.exit_code
+    error = json.loads(capsys.readouterr().err)
+    assert error["fields"]["file"] == str(file)
+    assert said in error["message"]
+    # Commands that need no address from it work.
+    assert main.run(["probe", "sub", "--cluster", "a:1", "--coordinator", "a:2"]) == 0
+    assert main.run(["--version"]) == 0
+    assert file.read_bytes() == content
+
+
+def test_a_wrong_address_is_not_stored(file: Path) -> None:
+    assert main.run(["context", "add", "prod", "--cluster", "p", "--coordinator", "p:3"]) == 2
+    assert main.run(["context", "add", "prod", "--cluster", "p:1"]) == 2
+    assert main.run(["context", "add", "", *PROD]) == 2
+    assert not file.exists()
+
+
+def test_context_with_refused_token_suggests_login(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """A restored cluster refuses the token, so it does not tell its id. The addresses are right."""
+    ca = str(create_authority(tmp_path))
+    write_contexts(Contexts(contexts={"shop": ClusterContext("p:1", "p:3", "old", ca, "of the old cluster")}))
+    assert main.run(["context", "add", "shop"]) == 0
+    assert "quiesce users login" in capsys.readouterr().err

@@ -1,0 +1,45 @@
+"""Every command's --help fits a screen and begins with an example that works."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from pathlib import Path
+
+import click
+import pytest
+
+from quiesce_cli.terminal.main import cli, run
+
+
+def iter_command_contexts(command: click.Command, ctx: click.Context) -> Iterator[click.Context]:
+    """Return the context of a command, and those of all its subcommands."""
+    yield ctx
+    if isinstance(command, click.Group):
+        for name in command.list_commands(ctx):
+            found = command.get_command(ctx, name)
+            assert found is not None
+            yield from iter_command_contexts(found, click.Context(found, info_name=name, parent=ctx, terminal_width=78))
+
+
+def test_help_fits_a_screen_and_begins_with_an_example_that_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The files that examples name.
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "node-1").mkdir()
+    (tmp_path / "node.toml").touch()
+    # The examples are parsed, but no command runs.
+    invoked: list[click.Command] = []
+    monkeypatch.setattr(click.Command, "invoke", lambda command, _: invoked.append(command))
+    for ctx in iter_command_contexts(cli, click.Context(cli, info_name="quiesce", terminal_width=78)):
+        text = ctx.get_help()
+        lines, example = text.splitlines(), text.split("\n\n")[2].strip()
+        assert len(lines) <= 40, text
+        assert max(map(len, lines)) <= 80, text
+        assert not [line for line in lines[1:] if line.endswith("...")], "the first sentence of a command is too long"
+        assert example.startswith(f"$ {ctx.command_path}")
+        assert "\n" not in example
+        invoked.clear()
+        assert run(shlex.split(example)[2:]) == 0, example
+        assert ctx.command in invoked, example
