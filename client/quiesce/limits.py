@@ -182,7 +182,7 @@ REQUEST_TEXT = 4_096
 # The values of fields in one request, at all levels. An empty value takes 2 bytes on the wire and a hundred in memory.
 REQUEST_ELEMENTS = 250_000
 
-# --- limits of a whole server. Most are the capacities of pools, which callers share: core/quiesce_core/server/shares.py
+# --- limits of a whole server. Most are the capacities of pools, which callers share: `quiesce_core.server.shares`
 
 # Open files that are reserved for the store, the log, other nodes and child processes. Connections get the rest.
 RESERVED_FILES = 768

@@ -1,5 +1,6 @@
 """What the servers share: daemon, gRPC server, repository, snapshot format, schema rules and OrientDB's files.
 
-Start with `daemon/process.py`, `server/server.py` or `repository/repository.py`. `_native` is built from core/native/. This
-package imports the client library `quiesce`. It never imports `nodes`, `coordinator` or `quiesce_cli`.
+Start with `daemon/process.py`, `server/server.py` or `repository/repository.py`. `_native` is built from core/native/.
+This package imports the client library `quiesce`. It never imports `quiesce_node`, `quiesce_coordinator` or
+`quiesce_cli`.
 """

@@ -48,7 +48,7 @@ from dev.benchmarks.report import write_json
 from dev.benchmarks.restic import require_restic
 from dev.benchmarks.summary import Case, render_summary
 from dev.benchmarks.terabyte import operations as terabyte
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_DIRECTORIES
 
 PEERS = {
     "etcd": require_etcd,
@@ -152,8 +152,8 @@ def _interrupt_once(number: int, _frame: object) -> None:
 def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bool) -> dict[str, str]:
     """Find or build all programs before the first measurement. Return the versions of the peers."""
     # As an installation does. With PYTHONDONTWRITEBYTECODE, each new process would compile all its modules.
-    for package in ("quiesce", "quiesce_core", "quiesce_cli", "nodes", "coordinator"):
-        compileall.compile_dir(ROOT / package, quiet=1)
+    for directory in PACKAGE_DIRECTORIES:
+        compileall.compile_dir(directory, quiet=1)
     versions = {}
     for peer in sorted({peer for case in cases for peer in case.peers} - set(without)):
         try:

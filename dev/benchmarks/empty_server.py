@@ -1,4 +1,6 @@
-"""The floor of grpcio: a server that answers Get and Write without any work. `python -m dev.benchmarks.empty_server PORT`.
+"""The floor of grpcio: a server that answers Get and Write without any work.
+
+Usage: `python -m dev.benchmarks.empty_server PORT`.
 
 It has the event loop of a node. No single process on grpcio answers these calls faster.
 """

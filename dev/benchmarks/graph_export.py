@@ -1,4 +1,6 @@
-"""An export of a graph in the form of engine 3.2, of any size: `python -m dev.benchmarks.graph_export FILE --records N`.
+"""An export of a graph in the form of engine 3.2, of any size.
+
+Usage: `python -m dev.benchmarks.graph_export FILE --records N`.
 
 Three of ten records are vertices with a unique key, seven are edges; what they are follows from their numbers alone.
 """

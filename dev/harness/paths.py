@@ -8,11 +8,26 @@ from typing import NoReturn
 from unittest import SkipTest
 
 ROOT = Path(__file__).resolve().parents[2]
+# The packages of the product, each with the top-level folder that contains it.
+PACKAGE_FOLDERS = {
+    "quiesce": "client",
+    "quiesce_core": "core",
+    "quiesce_node": "nodes",
+    "quiesce_coordinator": "coordinator",
+    "quiesce_cli": "cli",
+}
+PACKAGE_DIRECTORIES = [ROOT / folder / package for package, folder in PACKAGE_FOLDERS.items()]
 EXAMPLES = ROOT / "examples"
 # The large export, with 79,508 records, is not among them.
 SMALL_EXPORTS = sorted(path for path in EXAMPLES.glob("*.json*") if not path.name.startswith("world-"))
 # The records of the example `world`, but its vertices do not list their edges. So a class can be imported alone.
 WORLD = ROOT / "tests" / "support" / "exports" / "world-without-bags.json.gz"
+
+
+def locate_module(name: str) -> Path:
+    """Return the path of a module or package, relative to `ROOT` and without a suffix."""
+    parts = name.split(".")
+    return Path(PACKAGE_FOLDERS.get(parts[0], ""), *parts)
 
 
 def skip_for_missing_tool(reason: str) -> NoReturn:

@@ -16,9 +16,8 @@ from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from dev.harness.paths import PACKAGE_DIRECTORIES, PACKAGE_FOLDERS, ROOT
 
-PACKAGES = ("quiesce_cli", "nodes", "coordinator", "quiesce_core", "quiesce")
 GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/quiesce/models.py")
 TEST_NAME_LENGTH = 80
 CONSTRUCTOR_PARAMETERS = 8
@@ -33,7 +32,7 @@ THREAD_MODULES = {
     "nodes/quiesce_node/worker/orders.py",
 }
 # Readers are forks of a worker, not children of a daemon.
-_DAEMON_PATH = re.compile(r"coordinator/|nodes/(?!raft/|store/|worker/readers\.py)")
+_DAEMON_PATH = re.compile(r"coordinator/|nodes/quiesce_node/(?!raft/|store/|worker/readers\.py)")
 _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.
@@ -128,7 +127,7 @@ def complaints(sources: dict[Path, str]) -> list[str]:
     """Return the faults of the given modules as `path:line: text`. The paths are relative to the project's folder."""
     parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
     tests = {path: tree for path, tree in parsed.items() if path.parts[0] == "tests"}
-    trees = {path: tree for path, tree in parsed.items() if path.parts[0] in PACKAGES}
+    trees = {path: tree for path, tree in parsed.items() if path.parts[0] in PACKAGE_FOLDERS.values()}
     daemons = {path: tree for path, tree in trees.items() if _DAEMON_PATH.match(str(path))}
     # It patches Hypothesis, not the product.
     tests.pop(Path("tests/conftest.py"), None)
@@ -145,7 +144,9 @@ def complaints(sources: dict[Path, str]) -> list[str]:
 
 def main() -> int:
     paths = (
-        path.relative_to(ROOT) for top in (*PACKAGES, "tests", "dev") for path in sorted((ROOT / top).rglob("*.py"))
+        path.relative_to(ROOT)
+        for top in (*PACKAGE_DIRECTORIES, ROOT / "tests", ROOT / "dev")
+        for path in sorted(top.rglob("*.py"))
     )
     found = complaints({path: (ROOT / path).read_text() for path in paths if not str(path).startswith(GENERATED)})
     for text in found:

@@ -1,4 +1,4 @@
-"""Formats client/quiesce/models.py, which shows the fields of the client's results to editors, type checkers and `help`."""
+"""Formats `quiesce.models`, which shows the fields of the client's results to editors, type checkers and `help`."""
 
 import re
 import textwrap

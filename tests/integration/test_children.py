@@ -15,7 +15,7 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT
 from dev.harness.waiting import async_until, until
 from quiesce.errors import FileUnusable
 from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
@@ -148,7 +148,7 @@ async def test_report_of_another_type_is_refused() -> None:
 
 
 async def test_files_in_the_current_directory_hide_no_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("nodes", "quiesce", "quiesce_core"):
+    for name in PACKAGE_FOLDERS:
         (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
     monkeypatch.chdir(tmp_path)
     assert await collect_reports("") == []

@@ -1,4 +1,4 @@
-"""Requests do not grow with the history of a repository. dev/benchmarks/terabyte measures the same model at full size."""
+"""Requests do not grow with the history of a repository. dev/benchmarks/terabyte measures this model at full size."""
 
 from __future__ import annotations
 

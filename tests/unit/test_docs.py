@@ -65,14 +65,15 @@ def test_each_decision_is_listed_once_under_its_own_number() -> None:
 def test_code_cites_only_existing_decisions() -> None:
     names = {name for page in ROOT.glob("docs/decisions/0*") for name in (page.name[:4], page.stem)}
     folders = (
-        "benchmarks",
+        "cli",
+        "client",
         "coordinator",
-        "deploy",
         "core/native/src",
+        "core/quiesce_core",
+        "deploy",
+        "dev",
         "nodes",
         "proto",
-        "quiesce*",
-        "scripts",
         "tests",
     )
     dangling = [

@@ -9,14 +9,14 @@ from pathlib import Path
 import grimp
 import pytest
 
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT
 
 SCRIPT = runpy.run_path(str(ROOT / "dev" / "scripts" / "check_structure.py"))
 
 
 def test_files_have_no_import_cycle() -> None:
     """import-linter compares only siblings, so it misses a cycle through the `__init__.py` of a file's own package."""
-    graph = grimp.build_graph(*SCRIPT["PACKAGES"], cache_dir=None)
+    graph = grimp.build_graph(*PACKAGE_FOLDERS, cache_dir=None)
     TopologicalSorter({module: graph.find_modules_directly_imported_by(module) for module in graph.modules}).prepare()
 
 
@@ -45,7 +45,7 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
     ("sources", "complaint"),
     [
         (
-            {"nodes/quiesce_node/a.py": "class Same:\n    pass\n", "quiesce/b/c.py": "class Same:\n    pass\n"},
+            {"nodes/quiesce_node/a.py": "class Same:\n    pass\n", "client/quiesce/b/c.py": "class Same:\n    pass\n"},
             "class Same is also in nodes/quiesce_node/a.py:1",
         ),
         ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),

@@ -21,7 +21,7 @@ import quiesce.sql
 import quiesce_cli.web
 import quiesce_core.orientdb
 import quiesce_core.records
-from dev.harness.paths import ROOT
+from dev.harness.paths import ROOT, locate_module
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
 from quiesce.v1.database_pb2 import ClassDefinition
@@ -67,12 +67,12 @@ def replicated_modules() -> dict[str, ast.Module]:
     while waiting:
         path = waiting.pop()
         name = str(path.relative_to(ROOT))
-        if name in modules or name in EXEMPT or name.startswith("quiesce/v1/") or not path.exists():
+        if name in modules or name in EXEMPT or name.startswith("client/quiesce/v1/") or not path.exists():
             continue
         modules[name] = parse(path)
         for node in ast.walk(modules[name]):
             if isinstance(node, ast.ImportFrom) and node.module:
-                package = ROOT / node.module.replace(".", "/")
+                package = ROOT / locate_module(node.module)
                 waiting += [package.with_suffix(".py"), *(package / f"{alias.name}.py" for alias in node.names)]
     return modules
 

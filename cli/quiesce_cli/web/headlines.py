@@ -1,7 +1,8 @@
 """The answers in the first line of the status page, and the calendar of backups. Pure functions.
 
 An answer is a list of parts: texts, and points in time as Unix milliseconds, which the page shows in the user's zone.
-Answers state facts. What needs an operator is a condition of `quiesce_coordinator.health`, which the page shows above them.
+Answers state facts. What needs an operator is a condition of `quiesce_coordinator.health`, which the page shows above
+them.
 """
 
 from __future__ import annotations

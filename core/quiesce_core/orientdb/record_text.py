@@ -1,4 +1,4 @@
-"""Parse the text of one record in an export, whatever its form. Slow; most records use core/native/src/export instead."""
+"""Parse the text of one record in an export, whatever its form. Slow; most records use core/native/src/export."""
 
 from __future__ import annotations
 

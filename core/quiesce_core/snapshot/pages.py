@@ -1,7 +1,7 @@
 """The pages of a snapshot: the page that describes a database, the limits of segments, and the page table.
 
-Segments contain the records of the other pages. core/native/src/segment.rs encodes and decodes them. The bytes of all pages
-depend only on their content. The page table has the place of each segment.
+Segments contain the records of the other pages. core/native/src/segment.rs encodes and decodes them. The bytes of all
+pages depend only on their content. The page table has the place of each segment.
 
 The content id is the digest of all records. It does not depend on the order in packs. It is a Merkle tree hash as in
 RFC 9162, section 2.1.1, with BLAKE3-256 instead of SHA-256. Formats: docs/formats/snapshot.md.

@@ -1,7 +1,8 @@
 """The record store of a node: records, schema and indexes on top of RocksDB.
 
 Writers use `Store`, readers a `StoreView` of it, and backups a `CheckpointReader`. The store knows nothing about Raft
-or gRPC, and only `nodes` imports it. docs/formats/record.md and docs/formats/index-key.md describe what it writes.
+or gRPC, and only `quiesce_node` imports it. docs/formats/record.md and docs/formats/index-key.md describe what it
+writes.
 """
 
 from __future__ import annotations

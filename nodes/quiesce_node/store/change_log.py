@@ -1,4 +1,4 @@
-"""The change log in the store: its keys, its two ends, and how it is read. `nodes/quiesce_node/state/change_log.py` writes it.
+"""The change log in the store: its keys, its two ends, and how it is read. `state/change_log.py` writes it.
 
 See docs/decisions/0118-the-change-log-stores-effects.md.
 """

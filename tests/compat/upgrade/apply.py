@@ -1,4 +1,4 @@
-"""Applies logs to new stores, and prints the results. Each version runs this file with its own `nodes`."""
+"""Applies logs to new stores, and prints the results. Each version runs this file with its own `quiesce_node`."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ def last_version() -> Build:
 
 def next_version(scratch: Path) -> Build:
     """Return a copy of the code of the nodes that supports one more level."""
-    levels = shutil.copytree(ROOT / "nodes", scratch / "nodes") / "levels.py"
+    levels = shutil.copytree(ROOT / "nodes" / "quiesce_node", scratch / "quiesce_node") / "levels.py"
     levels.write_text(levels.read_text().replace(f"\nLEVEL = {LEVEL}\n", f"\nLEVEL = {LEVEL + 1}\n"))
     return Build("next", scratch, environment={"PYTHONPATH": str(scratch)})
 

@@ -9,9 +9,10 @@ from collections.abc import Iterator
 import pytest
 
 from dev.harness.cluster import Cluster, without_test_certificate
+from dev.harness.paths import PACKAGE_FOLDERS
 from quiesce_cli.terminal.main import run
 
-PRODUCT = {"quiesce", "quiesce_core", "quiesce_cli", "nodes", "coordinator"}
+PRODUCT = set(PACKAGE_FOLDERS)
 # The libraries that every command may use. What they import differs between versions, so it is not counted.
 PROGRAM = """
 import json, sys

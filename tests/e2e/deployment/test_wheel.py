@@ -16,12 +16,15 @@ import pytest
 
 from dev.harness.cluster import free_port_range
 from dev.harness.daemon import Daemon
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT, locate_module
 from tests.support.pages.steps import program, with_ports
 
 pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
-PACKAGES = {"quiesce": ("quiesce",), "quiesce_server": ("quiesce_core", "nodes", "coordinator", "quiesce_cli")}
-_PROJECT_FILES = {"client/pyproject.toml", "client/LICENSE", "client/NOTICE"}
+WHEEL_PACKAGES = {
+    "quiesce": ["quiesce"],
+    "quiesce_core": ["quiesce_core"],
+    "quiesce_server": ["quiesce_node", "quiesce_coordinator", "quiesce_cli"],
+}
 _MATCHES_PROGRAM = """
 from quiesce import Client
 from quiesce.errors import NotApplied
@@ -87,7 +90,7 @@ def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -
     # environment.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     # A user's files in the current directory must not hide our packages from child processes.
-    for name in ("nodes", "coordinator"):
+    for name in ("nodes", "coordinator", *PACKAGE_FOLDERS):
         (cluster.directory / f"{name}.py").write_text("raise SystemExit('the wrong module')")
     up = Daemon(
         ["up", "--data", "cluster", "--first-port", str(cluster.first_port), "-o", "json"],
@@ -104,12 +107,15 @@ def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -
         up.stop()
 
 
-@pytest.mark.parametrize(("name", "tag"), [("quiesce", "py3-none-any"), ("quiesce_server", "manylinux")])
+@pytest.mark.parametrize(
+    ("name", "tag"), [("quiesce", "py3-none-any"), ("quiesce_core", "manylinux"), ("quiesce_server", "py3-none-any")]
+)
 def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag: str) -> None:
-    sources = subprocess.check_output(["git", "ls-files", *PACKAGES[name]], cwd=ROOT, text=True).splitlines()
+    directories = map(locate_module, WHEEL_PACKAGES[name])
+    sources = subprocess.check_output(["git", "ls-files", *directories], cwd=ROOT, text=True).splitlines()
     paths = {path for path in ZipFile(wheels[name]).namelist() if ".dist-info/" not in path}
     assert tag in wheels[name].name
-    assert paths - {"core/quiesce_core/_native.abi3.so"} == set(sources) - _PROJECT_FILES
+    assert paths - {"quiesce_core/_native.abi3.so"} == {source.partition("/")[2] for source in sources}
 
 
 def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:

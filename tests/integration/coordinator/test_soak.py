@@ -109,7 +109,7 @@ def measure_usage(cluster: WeekCluster) -> ResourceUsage:
         f"{type(one).__module__}.{type(one).__qualname__}"
         for one in gc.get_objects()
         if str(type(one).__module__).partition(".")[0]
-        in ("coordinator", "quiesce", "quiesce_core", "asyncio", "_asyncio")
+        in ("quiesce_coordinator", "quiesce", "quiesce_core", "asyncio", "_asyncio")
         # The event loop keeps a cancelled timer until its time, which is ten minutes at most.
         and not (isinstance(one, asyncio.TimerHandle) and one.cancelled())
     )

@@ -25,7 +25,7 @@ from tests.support.nodes.whole_node import run_node
 
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
 MAX_CALLS = {"read": 166, "read of 100 records": 378, "write": 275}
-PACKAGES = {"nodes", "quiesce", "quiesce_core"}
+PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
 REPETITIONS = 40
 
 

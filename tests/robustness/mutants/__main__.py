@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT
 from tests.robustness.mutants.catalog import MUTANTS
 from tests.robustness.mutants.mutant import DoesNotApply, Mutant
 
@@ -144,7 +144,8 @@ def _run(kill: str, tree: Path) -> _Run:
     if module == "pytest":
         arguments = ["-x", "--no-header", "-p", "no:cacheprovider", *arguments]
     # The copy comes before the installed package, which is the original.
-    environment = {**os.environ, "PYTHONPATH": str(tree), "CI": "true"}
+    import_path = os.pathsep.join(str(tree / folder) for folder in (".", *PACKAGE_FOLDERS.values()))
+    environment = {**os.environ, "PYTHONPATH": import_path, "CI": "true"}
     try:
         done = subprocess.run(
             [sys.executable, "-m", module, *arguments],

@@ -9,6 +9,8 @@ from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
+from dev.harness.paths import locate_module
+
 _DEFINITIONS = (ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 
 
@@ -36,7 +38,7 @@ class Mutant:
     @property
     def path(self) -> Path:
         """The mutated file, relative to the root of the project."""
-        return Path(self.where.partition(":")[0].replace(".", "/") + ".py")
+        return locate_module(self.where.partition(":")[0]).with_suffix(".py")
 
     def plant(self, source: str) -> str:
         """Return the source of the module with the bug in it, without comments.

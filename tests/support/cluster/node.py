@@ -1,4 +1,4 @@
-"""Connects the services of a node as `quiesce_node.daemon.RunningNode` does, but without users and the upkeep of the disk."""
+"""Connects the services of a node as `RunningNode` does, but without users and the upkeep of the disk."""
 
 from __future__ import annotations
 

@@ -186,5 +186,7 @@ class LeadingJobs:
 
 def list_coordinator_tasks() -> set[asyncio.Task[Any]]:
     return {
-        task for task in asyncio.all_tasks() if task.get_stack()[0].f_globals["__name__"].startswith("coordinator.")
+        task
+        for task in asyncio.all_tasks()
+        if task.get_stack()[0].f_globals["__name__"].startswith("quiesce_coordinator.")
     }

@@ -9,7 +9,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT
 from dev.scripts.install_tools import install_from_conda_forge
 
 _INSTALL_S = 600
@@ -34,7 +34,7 @@ def python_with_quiesce(version: str) -> str:
             _run(python, "-m", "pip", "install", "--quiet", "--require-hashes", "--requirement", requirements)
             shutil.copy(requirements, installed)
         packages = prefix / "lib" / f"python{version}" / "site-packages"
-        (packages / "quiesce.pth").write_text(f"{ROOT}\n")
+        (packages / "quiesce.pth").write_text("".join(f"{ROOT / folder}\n" for folder in PACKAGE_FOLDERS.values()))
         # The metadata has the version.
         for stale in packages.glob("quiesce-*.dist-info"):
             shutil.rmtree(stale)

@@ -1,7 +1,7 @@
 """Loads the parser from tables.json.gz, because lark needs a second to compute these tables from the grammar.
 
-dev/scripts/generate_parser.py writes that file. lark's own cache is a pickle in the shared temporary directory, so another
-user could run code through it.
+dev/scripts/generate_parser.py writes that file. lark's own cache is a pickle in the shared temporary directory, so
+another user could run code through it.
 """
 
 from __future__ import annotations

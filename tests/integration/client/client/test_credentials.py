@@ -207,7 +207,7 @@ def test_daemons_and_commands_pass_their_credentials() -> None:
     names = {client_class.__name__ for client_class in CLIENT_CLASSES}
     without_credentials = [
         f"{path.relative_to(ROOT)}:{call.lineno}"
-        for directory in ("nodes", "coordinator", "quiesce_core", "quiesce_cli", "deploy")
+        for directory in ("nodes", "coordinator", "core/quiesce_core", "cli", "deploy")
         for path in (ROOT / directory).rglob("*.py")
         if any(f"{name}(" in path.read_text() for name in names)
         for call in ast.walk(ast.parse(path.read_text()))

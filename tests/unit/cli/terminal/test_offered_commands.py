@@ -13,11 +13,10 @@ from collections.abc import Iterator
 import click
 import pytest
 
-from dev.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 from quiesce import reasons
 from quiesce_cli.terminal.main import cli
 
-_PACKAGES = ("quiesce", "quiesce_core", "quiesce_cli", "nodes", "coordinator")
 # Between backticks, or after a colon until the end of the sentence.
 _COMMAND = re.compile(r"`(quiesce [^`]+)`|: (quiesce [a-z].*?)(?:\. |$)", re.MULTILINE)
 # Stands for a value that the program inserts.
@@ -47,7 +46,7 @@ def iter_texts(node: ast.AST) -> Iterator[str]:
 def iter_offered_commands() -> Iterator[tuple[str, str]]:
     """Yield each command with its origin."""
     texts = [(kind.name, re.sub(r"\{[\w:]+\}", _VALUE, kind.template)) for kind in reasons.list_error_kinds()]
-    for path in (path for package in _PACKAGES for path in (ROOT / package).rglob("*.py")):
+    for path in (path for directory in PACKAGE_DIRECTORIES for path in directory.rglob("*.py")):
         # Their templates are in the list already, with the fields replaced.
         if path.parent in (ROOT / "client" / "quiesce" / "errors", ROOT / "client" / "quiesce" / "reasons"):
             continue

@@ -7,7 +7,6 @@ import json
 import re
 from contextlib import nullcontext
 from operator import itemgetter
-from pathlib import Path
 
 import click
 import pytest
@@ -15,7 +14,7 @@ import structlog
 import yaml
 from rich.console import Console
 
-import quiesce
+from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 from quiesce import reasons
 from quiesce.errors import UnknownDatabase
 from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
@@ -261,13 +260,12 @@ def test_the_result_of_a_change_names_the_cluster(capsys: pytest.CaptureFixture[
 
 def test_commands_print_through_output_only() -> None:
     """Whatever else writes to a terminal has to clean it by itself; these do."""
-    root = Path(quiesce.__file__).parent.parent
     direct = re.compile(r"\bprint\(|click\.(echo|secho|confirm|prompt)\(|std(out|err)\.write\(")
     docstring_example = re.compile(r"^ *(>>>|\.\.\.) .*", re.MULTILINE)
     found = {
-        str(path.relative_to(root))
-        for package in ("quiesce", "quiesce_core", "nodes", "coordinator", "quiesce_cli")
-        for path in (root / package).rglob("*.py")
+        str(path.relative_to(ROOT))
+        for directory in PACKAGE_DIRECTORIES
+        for path in directory.rglob("*.py")
         if direct.search(docstring_example.sub("", path.read_text()))
     }
     assert found == {
