@@ -39,20 +39,25 @@ from quiesce_coordinator.api.policies import POLICIES_SERVICE, PoliciesService
 from quiesce_coordinator.api.recoveries import RECOVERIES_SERVICE, RecoveriesService, build_audit_entry
 from quiesce_coordinator.api.snapshot_records import SNAPSHOT_RECORDS_SERVICE, SnapshotRecordsService
 from quiesce_coordinator.api.snapshots import RETENTION_SERVICE, SNAPSHOTS_SERVICE, RetentionService, SnapshotsService
+from quiesce_coordinator.cluster_state.cluster_watch import translate_wrong_cluster, watch_cluster_members
+from quiesce_coordinator.cluster_state.job_store import JobStore
+from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_leading
 from quiesce_coordinator.config import CoordinatorConfig
 from quiesce_coordinator.health.alerts import read_clocks
 from quiesce_coordinator.health.heartbeats import Heartbeats
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.monitor import CONDITIONS_SERVICE, HealthMonitor
 from quiesce_coordinator.health.webhook import Webhook
+from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler
 from quiesce_coordinator.jobs.backup.cluster import read_majority_clock_ms
-from quiesce_coordinator.jobs.backup.jobs import BackupHandler
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
-from quiesce_coordinator.jobs.drill.jobs import DrillHandler, remove_drill_leftovers
+from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, remove_drill_leftovers
 from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.jobs.recovery.jobs import RecoveryHandler
 from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
+from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
+from quiesce_coordinator.jobs.spool import Spool
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
@@ -61,11 +66,6 @@ from quiesce_coordinator.standby.fencing import Fencing
 from quiesce_coordinator.standby.reporting import StandbyReporter, StandbyWatcher
 from quiesce_coordinator.standby.supervisor import StandbySupervisor
 from quiesce_coordinator.standby.switchover import STANDBY_SERVICE, StandbyService
-from quiesce_coordinator.state.cluster_watch import translate_wrong_cluster, watch_cluster_members
-from quiesce_coordinator.state.jobs import JobStore
-from quiesce_coordinator.state.leadership import Leadership, run_while_leading
-from quiesce_coordinator.state.scratch import ScratchDirectory
-from quiesce_coordinator.state.spool import Spool
 from quiesce_coordinator.upkeep.copier import Copier
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue

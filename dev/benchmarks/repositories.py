@@ -19,7 +19,7 @@ from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordClust
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects
+from quiesce_core.repository.maintenance.garbage import WriterLease, find_unreusable_objects
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import CheckpointReader, Store, StoreLoader

@@ -37,7 +37,7 @@ from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS
 from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.policies import policies
-from quiesce_core.repository.upkeep.recovery_kit import MAX_RECEIPTS
+from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
 from quiesce_core.server.access import ROLE_RIGHTS
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS

@@ -6,7 +6,7 @@ import re
 
 from dev.harness.paths import ROOT
 from quiesce.v1.database_pb2 import Database
-from quiesce_coordinator.state.jobs import JOB_CLASS_NAMES
+from quiesce_coordinator.cluster_state.job_store import JOB_CLASS_NAMES
 from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_node.store import engine, keys

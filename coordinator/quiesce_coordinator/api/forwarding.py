@@ -45,9 +45,9 @@ from quiesce.v1.drill_pb2 import RunDrillRequest
 from quiesce.v1.job_pb2 import Job, JobProgress, ListJobsResponse
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import stream_job
+from quiesce_coordinator.cluster_state.job_store import is_running
+from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.state.jobs import is_running
-from quiesce_coordinator.state.leadership import TTL_MS, LeaderLease, Leadership
 from quiesce_core.server.calls import Context, build_forwarded_for
 
 log = structlog.get_logger("forwarding")

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from quiesce.v1.job_pb2 import Job, JobProgress
+from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.progress import get_current_step
-from quiesce_coordinator.state.jobs import is_running
 
 # If only the counters have changed, a message is sent at most this often.
 MIN_INTERVAL_S = 1.0

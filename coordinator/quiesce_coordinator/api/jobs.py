@@ -25,9 +25,9 @@ from quiesce.v1.job_pb2 import (
     ListJobsResponse,
 )
 from quiesce_coordinator.api.job_streams import ProgressMessages
-from quiesce_coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
 from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
-from quiesce_coordinator.jobs.drill.jobs import build_drill_job
+from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.recovery.model import hide_record_values
 from quiesce_coordinator.jobs.results import build_job_error

@@ -17,7 +17,7 @@ from quiesce.v1.access_pb2 import RIGHT_SCHEMA
 from quiesce.v1.orientdb_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
 from quiesce.v1.orientdb_pb2_grpc import OrientDbFilesServicer
 from quiesce_coordinator.api.streams import FileCall
-from quiesce_coordinator.state.spool import Spool, SpoolDirectory
+from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 from quiesce_core.daemon.child_protocol import Report
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.server.access import CALLER, authorize_stream_header

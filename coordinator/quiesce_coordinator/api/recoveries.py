@@ -24,11 +24,11 @@ from quiesce.v1.recovery_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, Recover
 from quiesce_coordinator.api.job_streams import ProgressMessages
 from quiesce_coordinator.api.jobs import may_read_records, redact_job, stream_job
 from quiesce_coordinator.api.streams import FileCall
+from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.progress import ProgressEstimator, count_recovered_records, get_current_step
-from quiesce_coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
+from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
 from quiesce_coordinator.jobs.results import build_job_error
-from quiesce_coordinator.state.jobs import is_running
 from quiesce_core.recovery.hidden import get_target_database, is_whole_database
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM

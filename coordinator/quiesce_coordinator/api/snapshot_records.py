@@ -51,9 +51,9 @@ from quiesce.v1.snapshot_records_pb2_grpc import SnapshotRecordsServicer
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, require_snapshot_id
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository
+from quiesce_core.repository.maintenance.summary import summarise_for_reader
 from quiesce_core.repository.snapshots.pack_reads import Segment
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint, SnapshotDatabase
-from quiesce_core.repository.upkeep.summary import summarise_for_reader
 from quiesce_core.server.access import CALLER, Caller, format_roles_with_right
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.calls import Context

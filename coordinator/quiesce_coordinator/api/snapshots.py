@@ -44,12 +44,12 @@ from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQ
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor
 from quiesce_coordinator.upkeep.results import WorkKind
 from quiesce_core.repository import Repository, markers
+from quiesce_core.repository.maintenance.summary import read_snapshot_details
 from quiesce_core.repository.removal import pin_snapshot, read_pin_reasons, remove_for_operator, unpin_snapshot
 from quiesce_core.repository.snapshots.restore_check import check_restorable
 from quiesce_core.repository.snapshots.targets import check_no_later_changes, find_snapshot, resolve_target
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.summary import read_snapshot_details
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context

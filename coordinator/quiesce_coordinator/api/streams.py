@@ -12,7 +12,7 @@ from google.protobuf.message import Message
 
 from quiesce.errors import DeadlineExceeded, InvalidRequest
 from quiesce.limits import WINDOW_BYTES
-from quiesce_coordinator.state.spool import SpoolDirectory, append_to_file
+from quiesce_coordinator.jobs.spool import SpoolDirectory, append_to_file
 from quiesce_core.server.calls import Context
 
 

@@ -18,8 +18,8 @@ from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms
 from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class
 from quiesce_coordinator.health.state import ClockOffset, await_result_or_error
-from quiesce_coordinator.state.documents import DocumentStore, define_json_class
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms
 from quiesce_core.server.expiry import CertificateExpiry
 from quiesce_core.server.tls import read_certificate_expiry

@@ -21,6 +21,8 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2_grpc import ConditionsServicer
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce_coordinator.cluster_state.leadership import Leadership
+from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
 from quiesce_coordinator.config import CoordinatorConfig
 from quiesce_coordinator.health.conditions import Condition, ConditionKind, Severity
 from quiesce_coordinator.health.coordinators import CoordinatorRegistry
@@ -38,8 +40,6 @@ from quiesce_coordinator.health.state import (
 from quiesce_coordinator.jobs.backup.history import find_diverged_nodes
 from quiesce_coordinator.policies.policies import find_continuous_policy, list_copy_routes
 from quiesce_coordinator.repositories.threads import BackgroundThreads
-from quiesce_coordinator.state.leadership import Leadership
-from quiesce_coordinator.state.standbys import StandbyRosterStore
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor

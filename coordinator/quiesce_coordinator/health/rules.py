@@ -37,7 +37,7 @@ from quiesce_coordinator.policies.policies import (
 from quiesce_coordinator.policies.spec import list_repository_names
 from quiesce_coordinator.policies.timetable import Schedule
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
-from quiesce_core.repository.upkeep.recovery_kit import format_write_command
+from quiesce_core.repository.maintenance.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
 _ERROR, _WARNING = Severity.ERROR, Severity.WARNING

@@ -8,10 +8,10 @@ from quiesce import reasons
 from quiesce.text import format_duration, format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY
 from quiesce.v1.health_pb2 import StandbyStatus
+from quiesce_coordinator.cluster_state.standbys import MAX_SILENCE_MS
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.state import HealthState, build_standby_statuses
-from quiesce_coordinator.state.standbys import MAX_SILENCE_MS
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 

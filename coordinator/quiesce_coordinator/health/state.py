@@ -25,7 +25,7 @@ from quiesce_coordinator.upkeep.results import UpkeepResults
 
 # These import most of the coordinator, which `quiesce status` does not need.
 if TYPE_CHECKING:
-    from quiesce_coordinator.state.standbys import StandbyRoster
+    from quiesce_coordinator.cluster_state.standbys import StandbyRoster
     from quiesce_coordinator.upkeep.archive_state import ArchiveState
     from quiesce_coordinator.upkeep.repository_monitor import RepositoryInventory
     from quiesce_coordinator.upkeep.window import WindowState

@@ -19,11 +19,11 @@ import structlog
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.text import format_rfc3339
+from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.health.alerts import Alert, AlertTracker, ClockReading, ConditionKey
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.health.receiver import AlarmReceiver
-from quiesce_coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 
 log = structlog.get_logger("webhook")
 

@@ -1,5 +1,5 @@
 """Jobs: backups, recoveries, undos and restore drills.
 
 `manager.py` starts jobs and takes them over. `runner.py` records one job, and limits the time of its steps. Each kind
-has a folder, whose `jobs.py` is its handler. A job never resumes in the middle: it begins a new attempt.
+has a folder, with a module for its handler. A job never resumes in the middle: it begins a new attempt.
 """

@@ -23,10 +23,10 @@ from quiesce.errors import InvalidRequest, JobTakenOver, QuiesceError, Unavailab
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind
+from quiesce_coordinator.cluster_state.documents import StoredDocument, retry_on_conflict
+from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
+from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.runner import JobRunner, append_event
-from quiesce_coordinator.state.documents import StoredDocument, retry_on_conflict
-from quiesce_coordinator.state.jobs import JobStore, is_running
-from quiesce_coordinator.state.leadership import Leadership
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Slot
 from quiesce_core.snapshot.manifest import build_snapshot_id
 

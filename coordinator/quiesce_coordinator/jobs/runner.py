@@ -15,11 +15,11 @@ from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVe
 from quiesce.text import clock_ms
 from quiesce.v1.job_pb2 import Job, JobState, StepProgress
 from quiesce.v1.node_pb2 import RepositoryWait
+from quiesce_coordinator.cluster_state.documents import StoredDocument
+from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.feed import ProgressFeed
 from quiesce_coordinator.jobs.progress import ProgressEstimator, get_current_step
 from quiesce_coordinator.jobs.results import build_failure
-from quiesce_coordinator.state.documents import StoredDocument
-from quiesce_coordinator.state.jobs import JobStore, is_running
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository.storage.link import get_link

@@ -11,9 +11,14 @@ from google.protobuf.json_format import MessageToDict
 
 from quiesce import reasons
 from quiesce.errors import DuplicateKey, InvalidRequest
+from quiesce_coordinator.cluster_state.documents import (
+    ConfirmedDocumentStore,
+    DocumentClass,
+    StoredDocument,
+    retry_on_conflict,
+)
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.spec import decode_spec
-from quiesce_coordinator.state.documents import ConfirmedDocumentStore, DocumentClass, StoredDocument, retry_on_conflict
 from quiesce_core.schema.system import POLICY, POLICY_KEY
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.manifest import PolicyDocument

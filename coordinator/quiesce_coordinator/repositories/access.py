@@ -49,6 +49,14 @@ from quiesce_core.base.paths import (
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import list_archived_timelines
+from quiesce_core.repository.maintenance.copying import open_copy_target
+from quiesce_core.repository.maintenance.recovery_kit import check_receipts
+from quiesce_core.repository.maintenance.summary import (
+    DrillRecord,
+    measure_stored_bytes,
+    put_drill_record,
+    summarise_all_snapshots,
+)
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
@@ -60,14 +68,6 @@ from quiesce_core.repository.storage.protection import (
     check_protection,
     format_init_command,
     needs_encryption,
-)
-from quiesce_core.repository.upkeep.copying import open_copy_target
-from quiesce_core.repository.upkeep.recovery_kit import check_receipts
-from quiesce_core.repository.upkeep.summary import (
-    DrillRecord,
-    measure_stored_bytes,
-    put_drill_record,
-    summarise_all_snapshots,
 )
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.daemon_client import DaemonClient

@@ -15,7 +15,12 @@ import structlog
 
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
-from quiesce_coordinator.state.documents import DocumentStore, StoredDocument, define_json_class, retry_on_conflict
+from quiesce_coordinator.cluster_state.documents import (
+    DocumentStore,
+    StoredDocument,
+    define_json_class,
+    retry_on_conflict,
+)
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.schema.system import PROTECTION, PROTECTION_KEY
 from quiesce_core.snapshot.manifest import MAX_KNOWN_REPOSITORIES, ProtectionDocument

@@ -17,15 +17,15 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
 from quiesce.v1.job_pb2 import Job
-from quiesce_coordinator.repositories.access import RepositoryHandle
-from quiesce_coordinator.state.change_log import fetch_change_log, has_diverged
-from quiesce_coordinator.state.documents import (
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
+from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,
     DocumentStore,
     define_json_class,
     retry_on_conflict,
 )
-from quiesce_coordinator.state.jobs import JobStore, define_job_class, sort_newest_first
+from quiesce_coordinator.cluster_state.job_store import JobStore, define_job_class, sort_newest_first
+from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window

@@ -22,9 +22,9 @@ from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, Statem
 from quiesce.v1.recovery_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log, is_unchanged_since_promotion
 from quiesce_coordinator.repositories.access import Lane, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
-from quiesce_coordinator.state.change_log import fetch_change_log, is_unchanged_since_promotion
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.recovery.history import read_history

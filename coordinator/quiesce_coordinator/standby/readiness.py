@@ -12,8 +12,8 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
+from quiesce_coordinator.cluster_state.standbys import KnownStandby, StandbyRosterStore
 from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.state.standbys import KnownStandby, StandbyRosterStore
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.repository.archive.archive import Archive

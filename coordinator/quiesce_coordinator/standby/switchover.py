@@ -30,13 +30,13 @@ from quiesce.v1.standby_pb2 import (
     PromoteResponse,
 )
 from quiesce.v1.standby_pb2_grpc import StandbyServicer
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log
+from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
 from quiesce_coordinator.policies.policies import find_continuous_policy
 from quiesce_coordinator.standby.failover import REPOSITORY_TIMEOUT_S, Failover
 from quiesce_coordinator.standby.fencing import Fencing, sign_marker
 from quiesce_coordinator.standby.readiness import SwitchoverCheck
 from quiesce_coordinator.standby.supervisor import StandbySupervisor
-from quiesce_coordinator.state.change_log import fetch_change_log
-from quiesce_coordinator.state.standbys import StandbyRosterStore
 from quiesce_coordinator.upkeep.copier import Copier
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkPostponed, WorkQueue
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind

@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from quiesce.limits import CHILD_MEMORY_BYTES
-from quiesce_coordinator.state.documents import ConfirmedDocumentStore, define_json_class
+from quiesce_coordinator.cluster_state.documents import ConfirmedDocumentStore, define_json_class
 from quiesce_core.daemon.children import ChildProgram
 from quiesce_core.repository.archive.archive import ArchiveEnd
 from quiesce_core.repository.archive.archive_format import ChangeFileHeader

@@ -20,10 +20,10 @@ from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, DamagedObject, QuiesceError, UnknownSnapshot, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, RunKind
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.repositories.threads import stop_on_exit
-from quiesce_coordinator.state.change_log import fetch_change_log
 from quiesce_coordinator.upkeep.pruner import SnapshotOwner
 from quiesce_coordinator.upkeep.queue import ARCHIVING_ROLES, UpkeepContext, WorkItem, postpone_on_error
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
@@ -31,9 +31,9 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ChangeFileHeader
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot
 from quiesce_core.repository.removal import copy_pins
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.copying import SNAPSHOT_ERRORS, copy_snapshot
 
 log = structlog.get_logger("copies")
 

@@ -32,6 +32,13 @@ from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import DEFAULT_REPOSITORY
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.repository.maintenance.archive_upkeep import (
+    delete_abandoned_archives,
+    find_first_needed_group,
+    prune_archive,
+)
+from quiesce_core.repository.maintenance.garbage import CollectionResult, collect_garbage
+from quiesce_core.repository.maintenance.summary import read_verified_times
 from quiesce_core.repository.removal import (
     RemovalContext,
     build_min_redundancy_check,
@@ -40,13 +47,6 @@ from quiesce_core.repository.removal import (
     remove_snapshot,
 )
 from quiesce_core.repository.storage.deletion import Deleter
-from quiesce_core.repository.upkeep.archive_upkeep import (
-    delete_abandoned_archives,
-    find_first_needed_group,
-    prune_archive,
-)
-from quiesce_core.repository.upkeep.garbage import CollectionResult, collect_garbage
-from quiesce_core.repository.upkeep.summary import read_verified_times
 from quiesce_core.snapshot.manifest import Manifest
 
 log = structlog.get_logger("retention")

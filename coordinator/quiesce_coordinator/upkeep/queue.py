@@ -22,13 +22,13 @@ import structlog
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
+from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
 from quiesce_coordinator.repositories.waiting import describe_outage
-from quiesce_coordinator.state.documents import DocumentStore, define_json_class
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.server.daemon_client import DaemonClient

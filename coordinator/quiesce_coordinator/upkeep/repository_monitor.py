@@ -26,12 +26,12 @@ from quiesce.errors import DamagedObject, QuiesceError, RepositoryBusy, Reposito
 from quiesce.text import format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMark
 from quiesce_coordinator.repositories.threads import stop_on_exit
-from quiesce_coordinator.state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import (
     ARCHIVING_ROLES,
@@ -50,8 +50,8 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive.archive_format import GROUP_FILES, ChangeFileHeader
 from quiesce_core.repository.archive.lineage_rule import LineageRule, TimelineEnd
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window
-from quiesce_core.repository.upkeep.copying import heal_copy
-from quiesce_core.repository.upkeep.damage import scrub_repository
+from quiesce_core.repository.maintenance.copying import heal_copy
+from quiesce_core.repository.maintenance.damage import scrub_repository
 from quiesce_core.snapshot.lineage import Lineage
 
 log = structlog.get_logger("check")

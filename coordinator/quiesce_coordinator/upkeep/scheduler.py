@@ -29,15 +29,15 @@ from quiesce.errors import (
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.drill_pb2 import RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED
-from quiesce_coordinator.jobs.backup.jobs import build_backup_job
-from quiesce_coordinator.jobs.drill.jobs import build_drill_job
+from quiesce_coordinator.cluster_state.documents import StoredDocument
+from quiesce_coordinator.cluster_state.job_store import is_running
+from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
+from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.results import build_failure, build_job_error
 from quiesce_coordinator.jobs.runner import end_job
 from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind
 from quiesce_coordinator.policies.timetable import CancelRun, RaiseAlarm, ScheduleDecision, Timetable
-from quiesce_coordinator.state.documents import StoredDocument
-from quiesce_coordinator.state.jobs import is_running
 from quiesce_coordinator.upkeep.queue import UpkeepContext, run_periodically
 
 log = structlog.get_logger("scheduler")

@@ -20,12 +20,12 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import ChangeLogStatus
 from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log
+from quiesce_coordinator.cluster_state.leadership import Leadership
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.state.change_log import fetch_change_log
-from quiesce_coordinator.state.leadership import Leadership
-from quiesce_coordinator.state.scratch import ScratchDirectory
 from quiesce_coordinator.upkeep.archive_state import (
     ARCHIVER,
     ArchiverReport,

@@ -4,7 +4,7 @@
 `check_repository` checks them. Objects are never overwritten, and nothing is removed without the markers of
 `markers.py`, because other processes may use it.
 
-The folders, from the bottom up: storage/, keys/, archive/, snapshots/, upkeep/.
+The folders, from the bottom up: storage/, keys/, archive/, snapshots/, maintenance/.
 """
 
 from quiesce_core.base.store_timeouts import RetryLimit

@@ -26,9 +26,9 @@ from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.outline import build_summary
+from quiesce_core.repository.maintenance.garbage import WriterLease, find_unreusable_objects
+from quiesce_core.repository.maintenance.summary import DrillRecord, put_drill_record
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects
-from quiesce_core.repository.upkeep.summary import DrillRecord, put_drill_record
 from quiesce_core.snapshot import containers
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition, build_snapshot_id
 from quiesce_core.snapshot.pages import PAGE_POSITIONS

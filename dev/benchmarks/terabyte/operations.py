@@ -35,11 +35,11 @@ from quiesce_core.repository import RecoveryPoint
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import IDLE_FILE_INTERVAL_S
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.repository.maintenance.damage import scrub_repository
+from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.maintenance.recovery_kit import check_receipts
+from quiesce_core.repository.maintenance.summary import summarise_all_snapshots
 from quiesce_core.repository.snapshots.targets import resolve_target
-from quiesce_core.repository.upkeep.damage import scrub_repository
-from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.recovery_kit import check_receipts
-from quiesce_core.repository.upkeep.summary import summarise_all_snapshots
 from quiesce_core.snapshot.manifest import build_snapshot_id
 from quiesce_node.offline.restore import restore_node
 

@@ -18,9 +18,9 @@ from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.maintenance.garbage import find_unreusable_objects, find_writer_start_ms
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.garbage import find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.manifest import ManifestPosition, encode_manifest
 from quiesce_node.store import CheckpointReader
 from quiesce_node.worker.heartbeat import SnapshotReporter

@@ -18,10 +18,10 @@ from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.v1.database_pb2 import Database
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
+from quiesce_core.repository.maintenance.garbage import put_pack
 from quiesce_core.repository.snapshots.users import put_user_table
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.link import get_link
-from quiesce_core.repository.upkeep.garbage import put_pack
 from quiesce_core.snapshot.checksums import digest_tallies, tally_table
 from quiesce_core.snapshot.containers import Compression, PackBuilder, compute_delta_id
 from quiesce_core.snapshot.manifest import (

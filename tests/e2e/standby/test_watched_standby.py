@@ -23,7 +23,7 @@ from tests.support.http_receiver import HttpReceiver, running_receiver
 
 # Python runs this at the start of the coordinators. With the real waits, the test would take three minutes.
 _SHORT_WAITS = """
-from quiesce_coordinator.state import standbys
+from quiesce_coordinator.cluster_state import standbys
 
 standbys.REPORT_INTERVAL_MS = 1_000
 standbys.MAX_SILENCE_MS = 6_000

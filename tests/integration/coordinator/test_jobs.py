@@ -19,12 +19,12 @@ from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress, JobRequest, ListJobsRequest
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import JobsService
-from quiesce_coordinator.jobs.backup.jobs import build_backup_job
+from quiesce_coordinator.cluster_state.leadership import run_while_leading
+from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
 from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
-from quiesce_coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
-from quiesce_coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
-from quiesce_coordinator.state.leadership import run_while_leading
+from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, build_drill_job
+from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
 from quiesce_core.server.access import CALLER, Caller, get_required_right
 from quiesce_core.server.shares import AdmissionController
 from tests.support.cluster.backups import BackupCluster

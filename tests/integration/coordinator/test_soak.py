@@ -23,10 +23,10 @@ from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1 import policy_pb2
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JobState
+from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, is_running
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
 from quiesce_coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
-from quiesce_coordinator.state.jobs import MAX_ENDED_JOBS, is_running
 from quiesce_coordinator.upkeep import scheduler as scheduler_module
 from quiesce_coordinator.upkeep.results import UpkeepResults
 from quiesce_coordinator.upkeep.scheduler import Scheduler

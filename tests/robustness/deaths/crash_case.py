@@ -11,7 +11,7 @@ from pathlib import Path
 from quiesce.errors import QuiesceError
 from quiesce.v1 import job_pb2
 from quiesce.v1.job_pb2 import JobState
-from quiesce_coordinator.state.leadership import TTL_MS
+from quiesce_coordinator.cluster_state.leadership import TTL_MS
 from tests.robustness.deaths.archive_crashes import VICTIMS as ARCHIVE_VICTIMS
 from tests.robustness.deaths.archive_crashes import ArchiveCrashes
 from tests.robustness.deaths.crash_points import ARCHIVE_DRILL_POINTS, BEFORE_CHOICE_POINTS

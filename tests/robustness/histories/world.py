@@ -23,8 +23,8 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ArchiveCursor, Change, Replication, StandbySource, WatchResponse
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce.v1.peer_pb2 import Command
+from quiesce_coordinator.cluster_state.change_log import has_diverged
 from quiesce_coordinator.repositories.lineage import LineageDecisions
-from quiesce_coordinator.state.change_log import has_diverged
 from quiesce_coordinator.upkeep import pruner
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
@@ -32,11 +32,11 @@ from quiesce_core.repository.archive.lineage_rule import LineageRule
 from quiesce_core.repository.archive.outline import summarize_full_groups
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.maintenance.copying import copy_snapshot, heal_copy
+from quiesce_core.repository.maintenance.damage import scrub_repository
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.copying import copy_snapshot, heal_copy
-from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.checksums import RecordTally
 from quiesce_core.snapshot.lineage import Lineage, build_takeover
 from quiesce_core.snapshot.manifest import ManifestPosition, build_snapshot_id

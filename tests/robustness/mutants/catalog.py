@@ -440,7 +440,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "pruner-looks-before-it-announces",
         breaks="retention deletes change files under a running restore",
         kill="pytest tests/unit/core/repository/test_archive_upkeep.py -k announcement",
-        where="quiesce_core.repository.upkeep.archive_upkeep:prune_archive",
+        where="quiesce_core.repository.maintenance.archive_upkeep:prune_archive",
         changes={"_find_first_pinned_group(archive, now_ms, first_group) < first_group": "False"},
     ),
     # Index builds.
@@ -610,7 +610,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "archiver-mixes-two-histories",
         breaks="a cluster that was set back continues the archive of its lost writes",
         kill="pytest tests/unit/coordinator/archive/test_archiver.py -k set_back",
-        where="quiesce_coordinator.state.change_log:has_diverged",
+        where="quiesce_coordinator.cluster_state.change_log:has_diverged",
         changes={"archived.digest() != committed.digest()": "False"},
     ),
     Mutant(
@@ -777,7 +777,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "collector-lists-running-uploads",
         breaks="the next attempt of a backup uploads everything again",
         kill="pytest tests/integration/nodes/worker/test_interrupted_uploads.py -k never_listed",
-        where="quiesce_core.repository.upkeep.garbage:collect_garbage",
+        where="quiesce_core.repository.maintenance.garbage:collect_garbage",
         changes={"uploaded_names.difference(previous_list.objects)": "set()"},
     ),
     Mutant(
@@ -791,7 +791,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "failed-copy-releases-all-leases",
         breaks="a collector deletes the packs of a concurrent copy",
         kill="pytest tests/integration/core/repository/test_copying.py -k concurrent_copy",
-        where="quiesce_core.repository.upkeep.copying:copy_snapshot",
+        where="quiesce_core.repository.maintenance.copying:copy_snapshot",
         changes={"writer_lease.abandon()": "writer_lease.release()"},
     ),
     Mutant(
@@ -830,7 +830,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "copy-ignores-slow-source",
         breaks="an interrupted copy loses six downloads on a slow link",
         kill="pytest tests/integration/core/repository/test_copying.py -k slow_link",
-        where="quiesce_core.repository.upkeep.copying:_copy_objects",
+        where="quiesce_core.repository.maintenance.copying:_copy_objects",
         changes={"Channel(min_window_bytes=0)": "Channel(min_window_bytes=1 << 40)"},
     ),
     Mutant(

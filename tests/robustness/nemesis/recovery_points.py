@@ -32,10 +32,10 @@ from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.window import RecoveryRange
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import report_damage
 from quiesce_core.repository.snapshots.targets import resolve_target
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import report_damage
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.daemon_client import DaemonClient
 from tests.robustness.nemesis.backup_site import ARCHIVE_REPOSITORY, COORDINATOR, USUAL_FAILURE_SHARE, FailingBucket

@@ -16,7 +16,7 @@ from dev.harness.cli import Answer, quiesce, user_environment
 from dev.harness.daemon import Daemon
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
-from quiesce_core.repository.upkeep.recovery_kit import read_authority
+from quiesce_core.repository.maintenance.recovery_kit import read_authority
 from quiesce_node.offline.cluster_layout import read_layout
 from tests.support.repository.verification import verify_snapshot
 

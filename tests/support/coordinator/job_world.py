@@ -22,12 +22,12 @@ from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
 from quiesce.v1.verify_pb2 import ContentIdProgress
-from quiesce_coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from quiesce_coordinator.cluster_state.documents import StoredDocument
+from quiesce_coordinator.cluster_state.job_store import is_running
+from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
 from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobManager
 from quiesce_coordinator.jobs.results import build_job_error
-from quiesce_coordinator.state.documents import StoredDocument
-from quiesce_coordinator.state.jobs import is_running
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController
 from tests.support.virtual_time import JumpingLoop

@@ -13,15 +13,15 @@ from quiesce.text import DAY_MS
 from quiesce.v1.backup_pb2 import CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_coordinator.api.snapshots import SnapshotsService
-from quiesce_coordinator.jobs.backup.jobs import BackupHandler, build_backup_job
+from quiesce_coordinator.cluster_state.job_store import JobStore
+from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_leading
+from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job
 from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
 from quiesce_coordinator.jobs.manager import JobHandler, JobManager
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
-from quiesce_coordinator.state.jobs import JobStore
-from quiesce_coordinator.state.leadership import Leadership, run_while_leading
 from quiesce_coordinator.upkeep.pruner import Pruner
 from quiesce_coordinator.upkeep.queue import UpkeepContext, WorkQueue
 from quiesce_coordinator.upkeep.repository_monitor import RepositoryMonitor

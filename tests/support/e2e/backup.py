@@ -17,7 +17,7 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1 import job_pb2, node_pb2
 from quiesce.v1.job_pb2 import JobProgress
-from quiesce_coordinator.state.jobs import decode_job
+from quiesce_coordinator.cluster_state.job_store import decode_job
 from quiesce_core.schema.system import SYSTEM
 from tests.support.e2e.people import DATABASE, contents
 

@@ -8,7 +8,7 @@ from quiesce.v1.access_pb2 import ROLE_WRITER, TokenInfo, User
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
-from quiesce_core.repository.upkeep.copying import copy_snapshot
+from quiesce_core.repository.maintenance.copying import copy_snapshot
 from quiesce_node.store import Store
 from tests.support.nodes.entries import command
 

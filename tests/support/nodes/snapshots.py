@@ -21,9 +21,9 @@ from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.maintenance.garbage import WriterLease, find_unreusable_objects, find_writer_start_ms
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import BALLAST_FILE
-from quiesce_core.repository.upkeep.garbage import WriterLease, find_unreusable_objects, find_writer_start_ms
 from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
 from quiesce_core.snapshot.manifest import Manifest, ManifestPosition
 from quiesce_node.levels import LEVEL

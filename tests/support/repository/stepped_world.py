@@ -15,6 +15,13 @@ from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapsh
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers, open_repository
+from quiesce_core.repository.maintenance.garbage import (
+    ABANDONED_MS,
+    WRITER_TTL_MS,
+    WriterLease,
+    collect_garbage,
+    find_unreusable_objects,
+)
 from quiesce_core.repository.removal import (
     READER_PIN_TTL_MS,
     RemovalContext,
@@ -25,13 +32,6 @@ from quiesce_core.repository.removal import (
 )
 from quiesce_core.repository.repository import ObjectListing, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import (
-    ABANDONED_MS,
-    WRITER_TTL_MS,
-    WriterLease,
-    collect_garbage,
-    find_unreusable_objects,
-)
 from quiesce_core.snapshot.manifest import ManifestPosition
 from quiesce_node.worker.reuse import find_reusable_content
 from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest

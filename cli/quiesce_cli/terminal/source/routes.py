@@ -30,11 +30,15 @@ from quiesce_cli.terminal.source.files import open_user_file
 from quiesce_cli.terminal.source.point import OpenedPoint, Source
 from quiesce_core.recovery.history import open_only_chain, read_history
 from quiesce_core.repository import RecoveryPoint, open_repository, removal
+from quiesce_core.repository.maintenance.garbage import GRACE_MS, collect_garbage
+from quiesce_core.repository.maintenance.summary import (
+    read_snapshot_details,
+    summarise_all_snapshots,
+    summarise_for_reader,
+)
 from quiesce_core.repository.snapshots.check import Depth, check_repository
 from quiesce_core.repository.snapshots.recovery_point import pin_base_snapshot
 from quiesce_core.repository.snapshots.targets import find_point, find_snapshot
-from quiesce_core.repository.upkeep.garbage import GRACE_MS, collect_garbage
-from quiesce_core.repository.upkeep.summary import read_snapshot_details, summarise_all_snapshots, summarise_for_reader
 from quiesce_core.snapshot.manifest import LATEST, Manifest
 
 

@@ -1,4 +1,5 @@
 """A backup, from the request to the published snapshot.
 
-Start with `attempt.py`, which has the whole course and all decisions after failures. `jobs.py` admits requests.
+Start with `attempt.py`, which has the whole course and all decisions after failures.
+`backup_handler.py` admits requests.
 """

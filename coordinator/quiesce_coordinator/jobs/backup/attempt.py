@@ -34,6 +34,7 @@ from quiesce.text import clock_ms, format_duration
 from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition
+from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
 from quiesce_coordinator.jobs.backup.impact import ImpactTracker, LatencyMonitor, build_manifest_impact, describe_impact
@@ -47,7 +48,6 @@ from quiesce_coordinator.jobs.results import build_failure
 from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle, SnapshotOrigin
 from quiesce_coordinator.repositories.lineage import LineageChecker
-from quiesce_coordinator.state.jobs import JobStore
 from quiesce_core.server.daemon_client import DaemonAdmin
 
 Result = TypeVar("Result")

@@ -19,7 +19,7 @@ from quiesce.text import clock_ms
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_core.repository import Repository, markers
-from quiesce_core.repository.upkeep.garbage import WriterLease, unlist_recent_garbage
+from quiesce_core.repository.maintenance.garbage import WriterLease, unlist_recent_garbage
 
 log = structlog.get_logger("jobs")
 

@@ -34,7 +34,7 @@ from quiesce_coordinator.jobs.runner import JobCancelled, JobRunner
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.daemon.children import ChildFailed
-from quiesce_core.repository.upkeep.summary import DrillError, DrillRecord
+from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord
 from quiesce_core.snapshot.manifest import Manifest, decode_manifest
 
 log = structlog.get_logger("drill")

@@ -25,7 +25,7 @@ from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofResult, Pro
 from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
 from quiesce_coordinator.jobs.restore import restore_cluster, survey_new_members
-from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.daemon.ports import find_free_port

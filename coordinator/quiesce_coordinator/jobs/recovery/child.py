@@ -19,9 +19,9 @@ from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgre
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
 from quiesce.v1.recovery_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
+from quiesce_coordinator.cluster_state.job_store import decode_job, is_running
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure
-from quiesce_coordinator.state.jobs import decode_job, is_running
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent

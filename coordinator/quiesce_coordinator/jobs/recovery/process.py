@@ -17,11 +17,11 @@ from quiesce.v1.job_pb2 import JOB_STATE_UNSPECIFIED, Job, JobProgress
 from quiesce.v1.recovery_pb2 import RecoverRequest
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
+from quiesce_coordinator.jobs.spool import Spool
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker
 from quiesce_coordinator.repositories.statements import StatementSearch
-from quiesce_coordinator.state.scratch import ScratchDirectory
-from quiesce_coordinator.state.spool import Spool
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.storage.protection import Protection
 from quiesce_core.server.shares import AdmissionController

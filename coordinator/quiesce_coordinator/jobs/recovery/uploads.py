@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from quiesce import reasons
 from quiesce_coordinator.jobs.recovery.model import RecoverySource
-from quiesce_coordinator.state.spool import Spool, SpoolDirectory
+from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 
 
 @dataclass(slots=True)

@@ -3,7 +3,7 @@
 Each file begins at the position at which the file before it ends, and has the digest of that file. The name is the
 fence: only one writer can create the next number. Files are never changed or merged. See docs/formats/archive.md.
 
-outline.py says what an archive covers, history.py finds statements and records, and upkeep/archive_upkeep.py
+outline.py says what an archive covers, history.py finds statements and records, and maintenance/archive_upkeep.py
 repairs, copies and prunes it.
 """
 

@@ -7,7 +7,7 @@
 | the coordinator's scheduled check       | DATA; its recovery window has a listing  |
 | `snapshots verify`, a new snapshot file | RECORDS                                  |
 
-upkeep/damage.py notes and repairs what a check has found.
+maintenance/damage.py notes and repairs what a check has found.
 """
 
 from __future__ import annotations

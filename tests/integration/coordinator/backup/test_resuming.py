@@ -13,14 +13,14 @@ from dev.harness.waiting import async_until
 from quiesce import errors
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce_coordinator.cluster_state.documents import StoredDocument
+from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce_coordinator.jobs.backup.history import find_recently_failed_nodes
 from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.threads import MAX_THREADS, BackgroundThreads
-from quiesce_coordinator.state.documents import StoredDocument
-from quiesce_coordinator.state.jobs import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce_core.server.daemon_client import DaemonAdmin
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.backups import BackupCluster

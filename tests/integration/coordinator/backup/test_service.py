@@ -26,7 +26,7 @@ from quiesce.v1.node_pb2 import RepositoryWait, SnapshotProgress
 from quiesce_cli.terminal.formatting import format_job
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
 from quiesce_coordinator.jobs import manager
-from quiesce_coordinator.jobs.backup.jobs import build_backup_job
+from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
 from quiesce_coordinator.jobs.feed import BACKLOG, ProgressFeed
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_core.repository import open_repository

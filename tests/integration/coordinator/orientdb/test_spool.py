@@ -11,7 +11,7 @@ from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.v1.orientdb_pb2 import ImportHeader, ImportSettings
 from quiesce_cli.terminal.commands.data.import_ import import_options_from_message, import_options_to_message
 from quiesce_coordinator.api.orientdb import IMPORT, ImportTask
-from quiesce_coordinator.state.spool import Spool
+from quiesce_coordinator.jobs.spool import Spool
 from quiesce_core.daemon.children import run_child
 from quiesce_core.orientdb import ImportOptions, OnError
 from quiesce_core.orientdb.options import list_declared_options

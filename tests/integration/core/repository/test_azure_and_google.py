@@ -20,11 +20,11 @@ from quiesce_core.base.paths import build_past_address, parse_repository_address
 from quiesce_core.repository import ObjectStore, open_repository
 from quiesce_core.repository.keys.keys import create_repository
 from quiesce_core.repository.keys.kit_file import is_same_location
+from quiesce_core.repository.maintenance.copying import open_copy_target
+from quiesce_core.repository.maintenance.damage import report_damage
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage.format_file import FormatFile, create_format_file, open_store
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.copying import open_copy_target
-from quiesce_core.repository.upkeep.damage import report_damage
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 

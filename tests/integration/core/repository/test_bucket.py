@@ -17,13 +17,13 @@ from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import ObjectStore, Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import report_damage
+from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import bucket, storage
 from quiesce_core.repository.storage.format_file import open_store
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import report_damage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, read_live_records, read_snapshot_records
 from tests.support.repository.verification import verify_snapshot

@@ -15,10 +15,10 @@ from quiesce.errors import RepositoryUnusable
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.garbage import WriterLease, collect_garbage
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.link import MAX_PARALLEL_UPLOADS
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.garbage import WriterLease, collect_garbage
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot

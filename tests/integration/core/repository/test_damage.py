@@ -16,10 +16,10 @@ import pytest
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryUnusable
 from quiesce.text import clock_ms
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
+from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.maintenance.summary import read_verified_times, summarise_all_snapshots
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading, read_pin_reasons, remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.summary import read_verified_times, summarise_all_snapshots
 from quiesce_core.snapshot.containers import compute_digest, seal_json
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES, DeltaBase, PageTable

@@ -26,16 +26,16 @@ from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.archive.standby_reports import StandbyReport, StandbyReports
 from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.maintenance.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import compute_lock_end_ms, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.bucket_connection import BucketConnection
 from quiesce_core.repository.storage.versions import BucketVersions
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_node.offline.restore import restore_node
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot

@@ -14,13 +14,13 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.records.scans import PointExportClient
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import report_damage
+from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.maintenance.summary import measure_stored_bytes
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import report_damage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.summary import measure_stored_bytes
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import list_object_names, overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS

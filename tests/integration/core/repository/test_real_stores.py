@@ -16,9 +16,9 @@ from dev.harness.s3_server import BUCKET, DOMAIN, S3Server
 from quiesce.errors import RepositoryUnusable, UnsupportedAddress
 from quiesce_core.base.paths import parse_repository_address
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.sas_token import SAS_FILE_VARIABLE, parse_sas_expiry_ms
-from quiesce_core.repository.upkeep.garbage import collect_garbage
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 

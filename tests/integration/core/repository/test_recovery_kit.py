@@ -21,13 +21,13 @@ from quiesce_coordinator.health.state import HealthState
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file, read_kit
 from quiesce_core.repository.keys.keys import create_repository
-from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
-from quiesce_core.repository.upkeep.recovery_kit import (
+from quiesce_core.repository.maintenance.recovery_kit import (
     check_receipts,
     ensure_cluster_key,
     restore_key_objects,
     write_authority,
 )
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
 from quiesce_core.server.certificates import issue_certificate
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot

@@ -13,6 +13,15 @@ from hypothesis import strategies as st
 from quiesce.errors import DamagedObject
 from quiesce.text import clock_ms
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.maintenance.garbage import (
+    GRACE_MS,
+    GarbageList,
+    GarbageObject,
+    build_next_garbage_list,
+    collect_garbage,
+    find_unreferenced,
+    select_removable,
+)
 from quiesce_core.repository.removal import (
     list_active_pins,
     pin_snapshot,
@@ -22,15 +31,6 @@ from quiesce_core.repository.removal import (
 )
 from quiesce_core.repository.repository import list_snapshot_objects
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import (
-    GRACE_MS,
-    GarbageList,
-    GarbageObject,
-    build_next_garbage_list,
-    collect_garbage,
-    find_unreferenced,
-    select_removable,
-)
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 from tests.support.repository.contents import overwrite_object
 from tests.support.repository.fixtures import LOCAL_STORAGE_KINDS, build_long_param

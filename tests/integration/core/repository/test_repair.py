@@ -15,12 +15,12 @@ from quiesce_cli.terminal.main import run
 from quiesce_core.base.paths import build_past_address
 from quiesce_core.repository import Repository, markers, open_repository
 from quiesce_core.repository.keys.keys import create_repository
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import RepairReport, repair_repository, report_damage
+from quiesce_core.repository.maintenance.garbage import collect_garbage
+from quiesce_core.repository.maintenance.lock_check import check_locks
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import RepairReport, repair_repository, report_damage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
-from quiesce_core.repository.upkeep.lock_check import check_locks
 from quiesce_core.snapshot.containers import COMPRESSIONS, Compression
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot

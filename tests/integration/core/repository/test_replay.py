@@ -28,7 +28,7 @@ from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
 from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
-from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.daemon.ports import find_free_port
 from quiesce_core.repository.snapshots import changed_pages
 from quiesce_core.repository.snapshots.changed_pages import SpillFile

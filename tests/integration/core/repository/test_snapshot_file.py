@@ -20,9 +20,9 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, FileUnusable, InvalidRequest, QuiesceError, RepositoryUnusable
 from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
 from quiesce.v1.recovery_pb2 import RecoverRequest
-from quiesce_coordinator.jobs.recovery.jobs import build_recovery_job
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.process import RECOVERY
+from quiesce_coordinator.jobs.recovery.recovery_handler import build_recovery_job
 from quiesce_core.daemon.children import run_child
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.keys import keys

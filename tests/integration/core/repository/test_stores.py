@@ -15,9 +15,9 @@ import pytest
 from dev.harness.archives import make_change, write_archive
 from quiesce.errors import RepositoryFull, RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, open_repository
+from quiesce_core.repository.maintenance.archive_upkeep import prune_archive
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.storage import TEMP_FILE_GRACE_S
-from quiesce_core.repository.upkeep.archive_upkeep import prune_archive
 from tests.support.e2e.small_disks import use_all_space
 
 

@@ -10,11 +10,11 @@ import pytest
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
+from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import Bodies, overwrite_object, read_live_records, read_snapshot_records
 from tests.support.sampling import EXHAUSTIVE

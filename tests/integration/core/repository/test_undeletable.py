@@ -14,9 +14,9 @@ from quiesce.text import DAY_MS
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.event_log import DEBUG_VARIABLE
 from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.removal import has_snapshot, remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
 from tests.support.nodes.snapshots import build_sample_store, take_snapshot
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")

@@ -21,9 +21,9 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import StatementFilter, list_statements
 from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.snapshot.manifest import encode_manifest
 from quiesce_node.offline.restore import restore_node
 from tests.support.nodes.accounts import (

@@ -17,12 +17,12 @@ from quiesce_cli.terminal.main import run
 from quiesce_coordinator.jobs.restore import plan_restore
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import generate_key, rotate_keys
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
+from quiesce_core.repository.maintenance.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.repository import ObjectListing
 from quiesce_core.repository.snapshots.users import put_user_table, read_user_table
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
-from quiesce_core.repository.upkeep.garbage import collect_garbage, find_unreusable_objects
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.offline.salvage import read_survivor, salvage_node

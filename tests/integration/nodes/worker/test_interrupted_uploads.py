@@ -9,14 +9,14 @@ import pytest
 
 from quiesce.text import DAY_MS, clock_ms
 from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.repository import list_snapshot_objects
-from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import (
+from quiesce_core.repository.maintenance.garbage import (
     WriterLease,
     collect_garbage,
     read_newest_garbage_list,
     unlist_recent_garbage,
 )
+from quiesce_core.repository.repository import list_snapshot_objects
+from quiesce_core.repository.storage import storage
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot
 

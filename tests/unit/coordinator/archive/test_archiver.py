@@ -21,10 +21,10 @@ from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.change_pb2 import Change
 from quiesce.v1.peer_pb2 import Command, Outcome
+from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.repositories.lineage import WindowMark
-from quiesce_coordinator.state.change_log import fetch_change_log
 from quiesce_coordinator.upkeep import archiver
 from quiesce_coordinator.upkeep.archive_state import ArchiverReport, ArchiverTask
 from quiesce_coordinator.upkeep.archiver import IDLE_PAUSES_S, Archiver

@@ -20,11 +20,11 @@ from quiesce_coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, Repo
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
+from quiesce_core.repository.maintenance.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
-from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_context, make_draft, make_monitor

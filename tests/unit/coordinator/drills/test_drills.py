@@ -23,16 +23,16 @@ from quiesce.v1.policy_pb2 import GetPolicyRequest
 from quiesce_cli.terminal.commands.backups.drills import get_outcome_name
 from quiesce_coordinator.api.jobs import DrillsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
+from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
-from quiesce_coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
+from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, build_drill_job
 from quiesce_coordinator.policies.policies import BackupPolicy
-from quiesce_coordinator.state.jobs import is_running
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults
 from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.maintenance.summary import read_verified_times
 from quiesce_core.repository.storage.storage import format_manifest_name
-from quiesce_core.repository.upkeep.summary import read_verified_times
 from quiesce_core.server.access import CALLER, Caller
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer

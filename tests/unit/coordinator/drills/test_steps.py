@@ -22,6 +22,8 @@ from quiesce.errors import ErrorKind, FileUnusable, is_error
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
+from quiesce_coordinator.cluster_state.documents import StoredDocument
+from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.config import get_default_drill_directory
 from quiesce_coordinator.jobs.drill.drill import (
     ARCHIVE_STEPS,
@@ -30,18 +32,16 @@ from quiesce_coordinator.jobs.drill.drill import (
     RunningDrill,
     find_check_mismatch,
 )
-from quiesce_coordinator.jobs.drill.jobs import build_drill_job
+from quiesce_coordinator.jobs.drill.drill_handler import build_drill_job
 from quiesce_coordinator.jobs.drill.temporary_cluster import DrillCheckResult, TemporaryCluster
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.jobs.runner import JobRunner
-from quiesce_coordinator.state.documents import StoredDocument
-from quiesce_coordinator.state.jobs import is_running
-from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.daemon.children import ChildFailed
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.maintenance.summary import DrillRecord
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.summary import DrillRecord
 from tests.support.coordinator.drills import RECORDS, FakeTemporaryCluster, put_snapshot, release_file_locks
 from tests.support.coordinator.parts import new_repository
 from tests.support.errors import raises_error

@@ -14,6 +14,7 @@ from quiesce import reasons
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, ChangeLogStatus, Replication, StandbySource
 from quiesce.v1.node_pb2 import Member, NodeStatus
+from quiesce_coordinator.cluster_state.standbys import MAX_SILENCE_MS, REPORT_INTERVAL_MS, StandbyRosterStore
 from quiesce_coordinator.health.standby_rules import check_expected_standbys
 from quiesce_coordinator.health.state import HealthState
 from quiesce_coordinator.policies.policies import BackupPolicy
@@ -21,7 +22,6 @@ from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.standby import reporting
 from quiesce_coordinator.standby.readiness import SwitchoverCheck
-from quiesce_coordinator.state.standbys import MAX_SILENCE_MS, REPORT_INTERVAL_MS, StandbyRosterStore
 from quiesce_coordinator.upkeep.queue import WorkQueue
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce_core.repository import open_repository

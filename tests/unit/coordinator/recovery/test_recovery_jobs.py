@@ -22,14 +22,14 @@ from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobP
 from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
 from quiesce_coordinator.api.jobs import JobsService
 from quiesce_coordinator.api.recoveries import RecoveriesService
+from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS
+from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_leading
 from quiesce_coordinator.jobs.manager import JobManager
-from quiesce_coordinator.jobs.recovery.jobs import MAX_ATTEMPTS, RecoveryHandler
 from quiesce_coordinator.jobs.recovery.model import HIDDEN_TEXT
+from quiesce_coordinator.jobs.recovery.recovery_handler import MAX_ATTEMPTS, RecoveryHandler
 from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
 from quiesce_coordinator.jobs.results import build_failure
-from quiesce_coordinator.state.jobs import MAX_ENDED_JOBS
-from quiesce_coordinator.state.leadership import Leadership, run_while_leading
-from quiesce_coordinator.state.spool import Spool
+from quiesce_coordinator.jobs.spool import Spool
 from quiesce_core.recovery.hidden import format_hidden_name
 from quiesce_core.server.access import CALLER, Caller
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController

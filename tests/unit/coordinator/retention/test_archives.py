@@ -19,8 +19,8 @@ from quiesce_coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
+from quiesce_core.repository.maintenance.archive_upkeep import ABANDONED_ARCHIVE_MS
 from quiesce_core.repository.removal import remove_snapshot
-from quiesce_core.repository.upkeep.archive_upkeep import ABANDONED_ARCHIVE_MS
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import CopierFixture
 from tests.support.coordinator.parts import new_repository

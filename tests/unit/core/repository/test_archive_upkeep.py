@@ -23,12 +23,12 @@ from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.outline import describe_archive, summarize_full_groups
 from quiesce_core.repository.keys.keys import create_repository, generate_key, rotate_keys
+from quiesce_core.repository.maintenance import archive_upkeep
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
+from quiesce_core.repository.maintenance.garbage import collect_garbage
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.repository.snapshots.targets import resolve_target
-from quiesce_core.repository.upkeep import archive_upkeep
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, find_first_needed_group, prune_archive
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
-from quiesce_core.repository.upkeep.garbage import collect_garbage
 from tests.support.errors import raises_error
 
 pytestmark = pytest.mark.usefixtures("no_power_is_lost", "small_groups")

@@ -21,8 +21,8 @@ from quiesce_core.repository import DirectoryStore, Repository, open_repository
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring, MasterKey
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.damage import report_damage
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
-from quiesce_core.repository.upkeep.damage import report_damage
 from tests.support.errors import raises_error
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.verification import verify_snapshot

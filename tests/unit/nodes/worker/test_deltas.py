@@ -15,8 +15,8 @@ from quiesce.errors import QuiesceError, RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, markers, open_repository
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.damage import scrub_repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.containers import (
     MalformedObject,
     compress_delta,

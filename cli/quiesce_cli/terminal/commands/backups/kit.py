@@ -20,7 +20,7 @@ from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_core.base.paths import DEFAULT_REPOSITORY, is_repository_name, parse_repository_address
 from quiesce_core.repository.keys.key_files import KeyFile, read_configured_key_file, read_key_file, read_kit
 from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAuthority, RecoveryKit
-from quiesce_core.repository.upkeep.recovery_kit import describe_repository, read_authority, update_kit, write_kit
+from quiesce_core.repository.maintenance.recovery_kit import describe_repository, read_authority, update_kit, write_kit
 from quiesce_core.server.certificates import has_authority
 
 _file_argument = click.argument("file", type=click.Path(path_type=Path, dir_okay=False))

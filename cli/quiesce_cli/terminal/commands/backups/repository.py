@@ -53,18 +53,18 @@ from quiesce_core.repository.keys.encrypted import EncryptedStore
 from quiesce_core.repository.keys.key_files import KeyFile, list_spellings, read_configured_key_file, read_key_file
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, generate_key, parse_key_id
 from quiesce_core.repository.keys.kit_file import RecoveryKit
-from quiesce_core.repository.snapshots.targets import find_snapshot
-from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
-from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
-from quiesce_core.repository.storage.storage import KEYS
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive, fill_holes
-from quiesce_core.repository.upkeep.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
-from quiesce_core.repository.upkeep.damage import ObjectDamage, repair_repository, report_damage
-from quiesce_core.repository.upkeep.recovery_kit import (
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, fill_holes
+from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
+from quiesce_core.repository.maintenance.damage import ObjectDamage, repair_repository, report_damage
+from quiesce_core.repository.maintenance.recovery_kit import (
     format_write_command,
     has_current_master_keys,
     restore_key_objects,
 )
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
+from quiesce_core.repository.storage.storage import KEYS
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 

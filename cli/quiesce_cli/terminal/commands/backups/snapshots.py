@@ -235,7 +235,7 @@ def run_snapshot_verification(output: Output, snapshot_id: str, locks_only: bool
 
 def _verify_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
     # Imported here, because the library takes time to load.
-    from quiesce_core.repository.upkeep.lock_check import check_locks
+    from quiesce_core.repository.maintenance.lock_check import check_locks
 
     manifest = find_snapshot(repository, snapshot_id, source_cluster)
     with output.show_progress("Verify locks", unit="objects") as bar:

@@ -56,10 +56,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import KeyFile, read_kit
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, create_repository, generate_key
 from quiesce_core.repository.keys.kit_file import KIT_SECRECY, KitAlarms, KitRepository, RecoveryKit
-from quiesce_core.repository.snapshots.targets import find_snapshot
-from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
-from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
-from quiesce_core.repository.upkeep.recovery_kit import (
+from quiesce_core.repository.maintenance.recovery_kit import (
     DEFAULT_KIT_FILE,
     describe_repository,
     ensure_cluster_key,
@@ -69,6 +66,9 @@ from quiesce_core.repository.upkeep.recovery_kit import (
     write_authority,
     write_kit,
 )
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
+from quiesce_core.repository.storage.protection import PLAIN_VARIABLE, Protection
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 from quiesce_core.server.signed_tokens import sign_token

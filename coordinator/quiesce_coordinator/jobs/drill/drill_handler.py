@@ -12,13 +12,13 @@ from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.v1.drill_pb2 import DrillReport, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_KIND_DRILL, Job
+from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill, build_step_error
 from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_coordinator.repositories.access import Lane, Repositories
-from quiesce_coordinator.state.jobs import JobStore, is_running
-from quiesce_coordinator.state.scratch import ScratchDirectory
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import LATEST
 

@@ -27,12 +27,12 @@ from quiesce.v1.recovery_pb2 import (
     RecoveryProgress,
     RecoveryReport,
 )
+from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.progress import count_recovered_records
 from quiesce_coordinator.jobs.recovery.process import RecoveryProcesses
 from quiesce_coordinator.jobs.results import build_failure, build_job_error
 from quiesce_coordinator.jobs.runner import JobRunner
-from quiesce_coordinator.state.jobs import JobStore, is_running
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.hidden import (
     drop_hidden_databases,

@@ -17,12 +17,12 @@ from quiesce.v1 import node_pb2, snapshot_pb2
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.maintenance.archive_upkeep import measure_archive_bytes
 from quiesce_core.repository.removal import read_pin_reasons
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.snapshots.targets import find_point
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.upkeep.archive_upkeep import measure_archive_bytes
 from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
 from quiesce_core.snapshot.manifest import Manifest, Time
 

@@ -18,7 +18,7 @@ import structlog
 
 from quiesce.client import AsyncClient
 from quiesce.errors import CoordinatorNotLeader, DuplicateKey, QuiesceError, StaleVersion, UnknownRecord, WrongCluster
-from quiesce_coordinator.state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
+from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, JointUpdate, StoredDocument
 from quiesce_core.base.event_log import warn_on_error
 
 log = structlog.get_logger("leadership")

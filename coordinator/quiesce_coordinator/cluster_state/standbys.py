@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from quiesce.client import AsyncClient
-from quiesce_coordinator.state.documents import DocumentStore, define_json_class, retry_on_conflict
+from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class, retry_on_conflict
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS, StandbyReport
 
 # A standby reports at this interval, and the primary reads at this interval.

@@ -9,6 +9,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest, Drain, PreviewBackupRequest
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
+from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.backup.attempt import BackupContext, run_backup
 from quiesce_coordinator.jobs.backup.cluster import survey_cluster
 from quiesce_coordinator.jobs.backup.history import build_criteria
@@ -19,7 +20,6 @@ from quiesce_coordinator.jobs.manager import JobHandler, generate_id
 from quiesce_coordinator.jobs.runner import JobRunner
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_coordinator.repositories.lineage import LineageChecker
-from quiesce_coordinator.state.jobs import JobStore, is_running
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.server.daemon_client import DaemonClient
 

@@ -30,6 +30,8 @@ from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow
+from quiesce_core.repository.maintenance.archive_upkeep import fill_holes
+from quiesce_core.repository.maintenance.garbage import WriterLease, unlist_objects
 from quiesce_core.repository.removal import pin_while_reading
 from quiesce_core.repository.repository import Repository, list_snapshot_objects, list_snapshot_tables, open_repository
 from quiesce_core.repository.snapshots.check import Depth, check_repository
@@ -37,8 +39,6 @@ from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.link import Channel, get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
 from quiesce_core.repository.storage.request_pool import RequestPool
-from quiesce_core.repository.upkeep.archive_upkeep import fill_holes
-from quiesce_core.repository.upkeep.garbage import WriterLease, unlist_objects
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
 # A collection in the target may remove an object that the copy has just found there. Then the object is copied again.

@@ -13,7 +13,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import StaleVersion, UnknownRecord
 from quiesce.records import RID, RawRecord
 from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, JOB_STATE_RUNNING, Job, JobKind
-from quiesce_coordinator.state.documents import DocumentClass, DocumentStore, StoredDocument
+from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, StoredDocument
 from quiesce_core.server.shares import interleave_by_owner
 
 # How many ended jobs are kept.

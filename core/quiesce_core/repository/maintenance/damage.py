@@ -26,14 +26,14 @@ from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.window import RecoveryWindow, compute_window
+from quiesce_core.repository.maintenance import archive_upkeep
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.pack_rebuild import rebuild_packs
 from quiesce_core.repository.markers import MarkerStore
 from quiesce_core.repository.repository import Repository, list_objects_of_snapshots, list_snapshot_objects
 from quiesce_core.repository.snapshots.check import Depth, NeededObject, RepositoryFindings, check_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.request_pool import run_ahead
-from quiesce_core.repository.upkeep import archive_upkeep
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.pack_rebuild import rebuild_packs
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, compute_digest, compute_pack_size
 from quiesce_core.snapshot.pages import MAX_TABLE_BYTES
 

@@ -9,8 +9,8 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import errors
-from quiesce_coordinator.state.documents import DocumentClass, DocumentStore
-from quiesce_coordinator.state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
+from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore
+from quiesce_coordinator.cluster_state.leadership import LEASES, LeaderLease, Leadership, LeaseWatch
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.faults import hang
 

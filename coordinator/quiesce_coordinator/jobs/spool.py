@@ -9,7 +9,7 @@ from typing import IO
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError
-from quiesce_coordinator.state.scratch import ScratchDirectory
+from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slot
 
 
