@@ -34,7 +34,7 @@ from quiesce_coordinator.jobs.restore import (
     check_standby_base,
     choose_node_request,
     plan_restore,
-    restore_cluster,
+    restore_waiting_nodes,
     survey_new_members,
 )
 from quiesce_coordinator.policies.policies import list_copy_routes
@@ -179,7 +179,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         ):
             self.running_restores += 1
             try:
-                progresses = restore_cluster(nodes, node_request, restore.survey, idle_s=self._idle_s)
+                progresses = restore_waiting_nodes(nodes, node_request, restore.survey, idle_s=self._idle_s)
                 async with contextlib.aclosing(progresses):
                     async for progress in progresses:
                         progress.plan.CopyFrom(restore.plan)

@@ -199,7 +199,7 @@ def build_node_exclusions(request: RestoreSnapshotRequest, plan: RestorePlan) ->
     )
 
 
-async def restore_cluster(
+async def restore_waiting_nodes(
     nodes: DaemonAdmin, request: RestoreNodeRequest, survey: NewMembers, *, idle_s: float
 ) -> AsyncGenerator[RestoreProgress, None]:
     """Load the snapshot into the waiting members, and yield the progress of each.

@@ -461,7 +461,7 @@ class RepositoryHandle:
         await self.run_blocking(lambda: self._open(actual))
         await self._known.store_protection(self.location, actual, accept=True)
 
-    async def publish_snapshot(
+    async def publish_draft(
         self,
         draft: bytes,
         epoch: int,

@@ -533,7 +533,7 @@ def _encode_segments(records: list[bytes]) -> Iterator[PageSegment]:
         yield from ((page, raw) for raw in segments)
 
 
-def restore_cluster(
+def restore_local_cluster(
     directory: Path,
     repository: Repository,
     snapshot_id: str,

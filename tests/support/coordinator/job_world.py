@@ -408,7 +408,7 @@ class Coordinator:
         """Write or remove the writer note of the job."""
         await self.world.call(lambda: None)
 
-    async def publish_snapshot(self, draft: bytes, epoch: int, *_: object) -> None:
+    async def publish_draft(self, draft: bytes, epoch: int, *_: object) -> None:
         world, (snapshot_id, draft_epoch) = self.world, draft.decode().split()
 
         def publish() -> None:

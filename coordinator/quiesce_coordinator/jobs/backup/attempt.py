@@ -463,7 +463,7 @@ class BackupAttempt:
         await self._runner.commit()
         try:
             with self._runner.outlast_outages(self._repository.location):
-                await self._repository.publish_snapshot(
+                await self._repository.publish_draft(
                     draft, backup.epoch, impact, content_ids, origin, self._runner.report_progress
                 )
         except QuiesceError as error:

@@ -24,7 +24,7 @@ from quiesce.v1.node_pb2 import Member, RepositoryProtection, RepositoryWait, Re
 from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofResult, ProofTask
 from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
-from quiesce_coordinator.jobs.restore import restore_cluster, survey_new_members
+from quiesce_coordinator.jobs.restore import restore_waiting_nodes, survey_new_members
 from quiesce_coordinator.jobs.scratch import ScratchDirectory
 from quiesce_core.base.paths import read_free_bytes
 from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_child
@@ -137,7 +137,7 @@ class TemporaryCluster:
             progress = RestoreProgress()
             async with DaemonClient([self._address]) as client:
                 survey = await survey_new_members(client.admin, request.members)
-                progresses = restore_cluster(client.admin, request, survey, idle_s=self._idle_s)
+                progresses = restore_waiting_nodes(client.admin, request, survey, idle_s=self._idle_s)
                 async with contextlib.aclosing(progresses):
                     async for progress in progresses:
                         on_progress(progress)

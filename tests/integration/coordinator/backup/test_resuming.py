@@ -61,7 +61,7 @@ HOLD = {
     "propose": (DaemonAdmin, "checkpoint"),
     "snapshot": (DaemonAdmin, "take_snapshot"),
     "fence": (DaemonAdmin, "renew_lease"),
-    "publish": (RepositoryHandle, "publish_snapshot"),
+    "publish": (RepositoryHandle, "publish_draft"),
     "release": (DaemonAdmin, "release_lease"),
 }
 
@@ -104,7 +104,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
         await asyncio.Event().wait()
 
     with monkeypatch.context() as held:
-        held.setattr(RepositoryHandle, "publish_snapshot", never)
+        held.setattr(RepositoryHandle, "publish_draft", never)
         one, running = await start_job(cluster, repository, "publish")
         await async_until(lambda: late)
         await one.die()
@@ -113,7 +113,7 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
     assert (await wait_for_job_end(two, running.job.id)).state == JOB_STATE_SUCCEEDED
     [before] = await two.snapshots.get(repository).list_snapshots()
     with pytest.raises(errors.LeaseLost):
-        await one.snapshots.get(repository).publish_snapshot(*late[0])  # type: ignore[arg-type]
+        await one.snapshots.get(repository).publish_draft(*late[0])  # type: ignore[arg-type]
     assert await two.snapshots.get(repository).list_snapshots() == [before]
     await two.stop()
 
@@ -171,7 +171,7 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
         await asyncio.Event().wait()
 
     with monkeypatch.context() as held:
-        held.setattr(RepositoryHandle, "publish_snapshot", never)
+        held.setattr(RepositoryHandle, "publish_draft", never)
         one, running = await start_job(cluster, repository, "publish")
         await one.die()
     Path(repository).rename(tmp_path / "away")  # noqa: ASYNC240
@@ -323,7 +323,7 @@ async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None
     repository = new_repository(tmp_path)
     snapshots = AnyRepositories()
     with pytest.raises(errors.LeaseLost):
-        await snapshots.get(repository).publish_snapshot(make_draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
+        await snapshots.get(repository).publish_draft(make_draft(repository, SNAPSHOT, 2, 101), 102, {}, {})
     assert await snapshots.get(repository).list_snapshots() == []
 
 
@@ -358,7 +358,7 @@ async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkey
             await snapshots.get(repository).list_snapshots()
         assert refused.value.retryable
         await snapshots.get(repository).check_writable()
-        await snapshots.get(repository).publish_snapshot(make_draft(repository, SNAPSHOT, 2, 101), 101, {}, {})
+        await snapshots.get(repository).publish_draft(make_draft(repository, SNAPSHOT, 2, 101), 101, {}, {})
         assert not await snapshots.get(repository).withdraw_snapshot(SNAPSHOT, "it is published")
     finally:
         release.set()

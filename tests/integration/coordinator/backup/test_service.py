@@ -398,14 +398,14 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
 ) -> None:
     _, client = running
     is_publishing, may_publish = asyncio.Event(), asyncio.Event()
-    publish = RepositoryHandle.publish_snapshot
+    publish = RepositoryHandle.publish_draft
 
     async def hang(*arguments: Any) -> None:
         is_publishing.set()
         await may_publish.wait()
         await publish(*arguments)
 
-    monkeypatch.setattr(RepositoryHandle, "publish_snapshot", hang)
+    monkeypatch.setattr(RepositoryHandle, "publish_draft", hang)
     may_verify = asyncio.Event()
     cluster.hooks["compute_content_id"] = lambda *_: may_verify.wait()
     creating = asyncio.create_task(back_up(client))

@@ -64,7 +64,7 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
     create_repository(location, {"cluster": KEY} if change == "same key" else {}, 1)
     make_draft(location, "s1", 2, 5)
     with raises_error(reasons.repository_changed):
-        await running.get(location).publish_snapshot(manifest, 5, {}, {})
+        await running.get(location).publish_draft(manifest, 5, {}, {})
     with raises_error(reasons.repository_changed, match="quiesce repository accept"):
         await start(cluster, location).get(location).check_writable(create=True)
     with raises_error(reasons.repository_changed):

@@ -639,7 +639,7 @@ async def test_the_manifest_has_the_policies(tmp_path: Path) -> None:
 
     for snapshot_id, ask, expected in (("one", known, policies), ("two", unknown, None)):
         snapshots = AnyRepositories(load_policies=ask).get(location)
-        await snapshots.publish_snapshot(make_draft(location, snapshot_id, 2, 5), 5, {}, {})
+        await snapshots.publish_draft(make_draft(location, snapshot_id, 2, 5), 5, {}, {})
         assert (await snapshots.find_manifest(snapshot_id)).policies == expected
 
 

@@ -37,7 +37,7 @@ from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
 from quiesce_node.data_directory import DataDirectory, read_identity
 from quiesce_node.offline import restore as node_module
 from quiesce_node.offline.cluster_layout import build_layout, read_layout
-from quiesce_node.offline.restore import SnapshotLoad, restore_cluster, restore_node
+from quiesce_node.offline.restore import SnapshotLoad, restore_local_cluster, restore_node
 from quiesce_node.store import Store, restore_workers
 from quiesce_node.worker.walk import compute_store_content_id
 from tests.support.errors import raises_error
@@ -263,7 +263,7 @@ def test_uncreatable_data_directory_fails(repository: Repository, tmp_path: Path
 def test_restore_of_whole_cluster(repository: Repository, tmp_path: Path) -> None:
     directory = tmp_path / "new"
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
-    report = restore_cluster(directory, repository, "s1", layout)
+    report = restore_local_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["cluster.json", "node-1", "node-2", "node-3", "up.lock"]
     assert read_layout(directory) == layout
     for node_id in (1, 2, 3):
@@ -286,11 +286,11 @@ def test_a_cluster_that_cannot_be_restored_leaves_nothing(repository: Repository
     directory = tmp_path / "new"
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
     with pytest.raises(DamagedObject):
-        restore_cluster(directory, repository, "s1", layout)
+        restore_local_cluster(directory, repository, "s1", layout)
     assert not directory.exists()
     directory.mkdir()
     with pytest.raises(DamagedObject):
-        restore_cluster(directory, repository, "s1", layout)
+        restore_local_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["up.lock"]
 
 
@@ -300,13 +300,13 @@ def test_restore_refuses_existing_cluster_and_concurrent_restore(repository: Rep
 
     def again(_: RestoreProgress) -> None:
         with raises_error(reasons.directory_in_use):
-            restore_cluster(directory, repository, "s1", layout)
+            restore_local_cluster(directory, repository, "s1", layout)
 
-    restore_cluster(directory, repository, "s1", layout, again)
+    restore_local_cluster(directory, repository, "s1", layout, again)
     # As after a crash between the cluster file and the removal of the marker.
     (directory / "restore.unfinished").touch()
     with raises_error(reasons.directory_not_empty):
-        restore_cluster(directory, repository, "s1", layout)
+        restore_local_cluster(directory, repository, "s1", layout)
     assert contents(directory / "node-1") == expected(build_sample_store())
 
 
@@ -315,7 +315,7 @@ def test_killed_cluster_restore_can_be_repeated(repository: Repository, tmp_path
     (directory / "node-7" / "store").mkdir(parents=True)
     (directory / "restore.unfinished").touch()
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
-    restore_cluster(directory, repository, "s1", layout)
+    restore_local_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["cluster.json", "node-1", "up.lock"]
 
 

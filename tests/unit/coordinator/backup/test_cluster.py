@@ -21,7 +21,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce_coordinator.jobs.backup.cluster import survey_cluster
-from quiesce_coordinator.jobs.restore import NewMembers, check_members, restore_cluster, survey_new_members
+from quiesce_coordinator.jobs.restore import NewMembers, check_members, restore_waiting_nodes, survey_new_members
 from quiesce_core.server.daemon_client import DaemonAdmin
 from tests.support.errors import raises_error
 
@@ -97,7 +97,7 @@ class FakeNodes:
 
 async def collect(nodes: FakeNodes) -> list[RestoreProgress]:
     survey = NewMembers({member.node_id: NodeStatus() for member in MEMBERS})
-    return [progress async for progress in restore_cluster(nodes, REQUEST, survey, idle_s=1)]
+    return [progress async for progress in restore_waiting_nodes(nodes, REQUEST, survey, idle_s=1)]
 
 
 async def test_restore_ends_with_done_for_each_node() -> None:

@@ -412,7 +412,7 @@ def _restore_into_directories(
     from quiesce_core.repository.snapshots.restore_check import check_restorable
     from quiesce_node.data_directory import require_identity
     from quiesce_node.offline.cluster_layout import build_layout
-    from quiesce_node.offline.restore import check_restore_directory, restore_cluster
+    from quiesce_node.offline.restore import check_restore_directory, restore_local_cluster
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
@@ -443,7 +443,7 @@ def _restore_into_directories(
     else:
         with _explain_local_failure(output, data), ExitStack() as stack:
             bars = StagedProgress(output, stack)
-            report = restore_cluster(
+            report = restore_local_cluster(
                 data,
                 repository,
                 manifest.snapshot_id,
