@@ -14,7 +14,7 @@ from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.rpc.fields import TIMESTAMP_FIELDS, get_enum_word
 from quiesce.text import format_rfc3339
-from quiesce.v1 import change_pb2, record_pb2
+from quiesce.v1 import changes_pb2, records_pb2
 
 
 def to_json(result: object) -> Any:
@@ -30,9 +30,9 @@ def to_json(result: object) -> Any:
 def encode_hook(value: object) -> object:
     """Return a value that msgspec cannot encode, such as a message or its maps and lists, in a form that it can."""
     match value:
-        case change_pb2.ChangePosition():
+        case changes_pb2.ChangePosition():
             return str(ChangePosition.from_message(value))
-        case record_pb2.RecordId():
+        case records_pb2.RecordId():
             return str(RID.from_proto(value))
         case Message():
             return _convert_message(value)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from quiesce.text import format_exact_duration
-from quiesce.v1.policy_pb2 import Schedule
+from quiesce.v1.policies_pb2 import Schedule
 
 
 def format_schedule(schedule: Schedule, *, with_zone: bool = True) -> str:

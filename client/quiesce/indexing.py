@@ -26,7 +26,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidDocument
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import fold_case, format_short_repr, to_ascii_digits, to_lower_case, to_upper_case
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, PropertyDefinition
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, PropertyDefinition
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 
 MEBIBYTE = 1 << 20
 

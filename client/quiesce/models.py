@@ -12,23 +12,25 @@ from typing import Literal
 
 from quiesce.records import RID
 from quiesce.rpc.conversion import Model
-from quiesce.v1 import access_pb2
 from quiesce.v1 import audit_pb2
-from quiesce.v1 import backup_pb2
-from quiesce.v1 import change_pb2
-from quiesce.v1 import drill_pb2
+from quiesce.v1 import backup_job_pb2
+from quiesce.v1 import backups_pb2
+from quiesce.v1 import changes_pb2
+from quiesce.v1 import drill_job_pb2
 from quiesce.v1 import history_pb2
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from quiesce.v1 import latency_pb2
 from quiesce.v1 import node_pb2
-from quiesce.v1 import orientdb_pb2
-from quiesce.v1 import policy_pb2
-from quiesce.v1 import recovery_pb2
+from quiesce.v1 import orientdb_files_pb2
+from quiesce.v1 import policies_pb2
+from quiesce.v1 import recoveries_pb2
+from quiesce.v1 import recovery_job_pb2
 from quiesce.v1 import recovery_target_pb2
 from quiesce.v1 import retention_pb2
-from quiesce.v1 import snapshot_pb2
 from quiesce.v1 import snapshot_records_pb2
+from quiesce.v1 import snapshots_pb2
 from quiesce.v1 import standby_pb2
+from quiesce.v1 import users_pb2
 
 
 class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], message=retention_pb2.ApplyRetentionResponse):
@@ -48,7 +50,7 @@ class ApplyRetentionResponse(Model[retention_pb2.ApplyRetentionResponse], messag
     removed_change_files: int
 
 
-class ArchiveCursor(Model[change_pb2.ArchiveCursor], message=change_pb2.ArchiveCursor):
+class ArchiveCursor(Model[changes_pb2.ArchiveCursor], message=changes_pb2.ArchiveCursor):
     """How far a standby has applied the archive.
 
     Attributes:
@@ -65,7 +67,7 @@ class ArchiveCursor(Model[change_pb2.ArchiveCursor], message=change_pb2.ArchiveC
     file_digest: str
 
 
-class ArchiveRange(Model[recovery_pb2.ArchiveRange], message=recovery_pb2.ArchiveRange):
+class ArchiveRange(Model[recovery_job_pb2.ArchiveRange], message=recovery_job_pb2.ArchiveRange):
     """The changes of one timeline after a position, up to and including `until`.
 
     Attributes:
@@ -79,7 +81,7 @@ class ArchiveRange(Model[recovery_pb2.ArchiveRange], message=recovery_pb2.Archiv
     until: str | None
 
 
-class Assertion(Model[drill_pb2.Assertion], message=drill_pb2.Assertion):
+class Assertion(Model[drill_job_pb2.Assertion], message=drill_job_pb2.Assertion):
     """A query that a drill runs on the restored data. The drill fails unless it returns at least one row, and nothing
     but the value true. Callers with RIGHT_MONITOR see the query and whether it is true, but no other values.
 
@@ -131,7 +133,7 @@ class AuditEntry(Model[audit_pb2.AuditEntry], message=audit_pb2.AuditEntry):
     recorded: datetime | None
 
 
-class BackupCandidate(Model[backup_pb2.BackupCandidate], message=backup_pb2.BackupCandidate):
+class BackupCandidate(Model[backups_pb2.BackupCandidate], message=backups_pb2.BackupCandidate):
     """The model of the message BackupCandidate.
 
     Attributes:
@@ -152,7 +154,7 @@ class BackupCandidate(Model[backup_pb2.BackupCandidate], message=backup_pb2.Back
     drain_reason: str
 
 
-class BackupReport(Model[backup_pb2.BackupReport], message=backup_pb2.BackupReport):
+class BackupReport(Model[backup_job_pb2.BackupReport], message=backup_job_pb2.BackupReport):
     """What only the job of a backup has. The job succeeds if its snapshot is published. What its steps wait for, in the
     usual order: check the repository takes writes choose a replica can be backed up leadership another node leads; only
     if the chosen replica leads and is to be drained acquire the lease on the replica drain the replica reports that it
@@ -203,7 +205,7 @@ class BackupReport(Model[backup_pb2.BackupReport], message=backup_pb2.BackupRepo
     uploaded_bytes: int
 
 
-class ChangeLogStatus(Model[change_pb2.ChangeLogStatus], message=change_pb2.ChangeLogStatus):
+class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.ChangeLogStatus):
     """If the change log is off, no field is set.
 
     Attributes:
@@ -348,7 +350,7 @@ class CollectGarbageResponse(Model[retention_pb2.CollectGarbageResponse], messag
     superseded: bool
 
 
-class CreateBackupRequest(Model[backup_pb2.CreateBackupRequest], message=backup_pb2.CreateBackupRequest):
+class CreateBackupRequest(Model[backup_job_pb2.CreateBackupRequest], message=backup_job_pb2.CreateBackupRequest):
     """The model of the message CreateBackupRequest.
 
     Attributes:
@@ -425,7 +427,7 @@ class DiskSpace(Model[node_pb2.DiskSpace], message=node_pb2.DiskSpace):
     holders: list[SpaceHolder]
 
 
-class Drill(Model[policy_pb2.Drill], message=policy_pb2.Drill):
+class Drill(Model[policies_pb2.Drill], message=policies_pb2.Drill):
     """Scheduled restore drills: the newest snapshot of the policy is restored into a temporary node and checked.
 
     Attributes:
@@ -435,7 +437,7 @@ class Drill(Model[policy_pb2.Drill], message=policy_pb2.Drill):
     schedule: Schedule | None
 
 
-class DrillPart(Model[drill_pb2.DrillPart], message=drill_pb2.DrillPart):
+class DrillPart(Model[drill_job_pb2.DrillPart], message=drill_job_pb2.DrillPart):
     """The model of the message DrillPart.
 
     Attributes:
@@ -447,7 +449,7 @@ class DrillPart(Model[drill_pb2.DrillPart], message=drill_pb2.DrillPart):
     took: timedelta
 
 
-class DrillReport(Model[drill_pb2.DrillReport], message=drill_pb2.DrillReport):
+class DrillReport(Model[drill_job_pb2.DrillReport], message=drill_job_pb2.DrillReport):
     """What only the job of a restore drill has. The job succeeds if it verifies its snapshot. Its steps: choose, start,
     restore, count, assert, stop, check, record, prove, replay, clean.
 
@@ -492,7 +494,7 @@ class FieldChange(Model[history_pb2.FieldChange], message=history_pb2.FieldChang
     after: str
 
 
-class FileNotice(Model[orientdb_pb2.FileNotice], message=orientdb_pb2.FileNotice):
+class FileNotice(Model[orientdb_files_pb2.FileNotice], message=orientdb_files_pb2.FileNotice):
     """The model of the message FileNotice.
 
     Attributes:
@@ -504,7 +506,7 @@ class FileNotice(Model[orientdb_pb2.FileNotice], message=orientdb_pb2.FileNotice
     facts: str
 
 
-class FileProgress(Model[orientdb_pb2.FileProgress], message=orientdb_pb2.FileProgress):
+class FileProgress(Model[orientdb_files_pb2.FileProgress], message=orientdb_files_pb2.FileProgress):
     """The model of the message FileProgress.
 
     Attributes:
@@ -536,7 +538,7 @@ class GetHistoryResponse(Model[history_pb2.GetHistoryResponse], message=history_
     warnings: list[str]
 
 
-class ImportResponse(Model[orientdb_pb2.ImportResponse], message=orientdb_pb2.ImportResponse):
+class ImportResponse(Model[orientdb_files_pb2.ImportResponse], message=orientdb_files_pb2.ImportResponse):
     """The model of the message ImportResponse.
 
     Attributes:
@@ -553,7 +555,7 @@ class ImportResponse(Model[orientdb_pb2.ImportResponse], message=orientdb_pb2.Im
     report: str | None
 
 
-class Job(Model[job_pb2.Job], message=job_pb2.Job):
+class Job(Model[jobs_pb2.Job], message=jobs_pb2.Job):
     """A job. The coordinators store this message in the cluster.
 
     Attributes:
@@ -606,7 +608,7 @@ class Job(Model[job_pb2.Job], message=job_pb2.Job):
     drill: DrillReport | None
 
 
-class JobError(Model[job_pb2.JobError], message=job_pb2.JobError):
+class JobError(Model[jobs_pb2.JobError], message=jobs_pb2.JobError):
     """The error with which a job has failed.
 
     Attributes:
@@ -623,7 +625,7 @@ class JobError(Model[job_pb2.JobError], message=job_pb2.JobError):
     shows_records: bool
 
 
-class JobEvent(Model[job_pb2.JobEvent], message=job_pb2.JobEvent):
+class JobEvent(Model[jobs_pb2.JobEvent], message=jobs_pb2.JobEvent):
     """The model of the message JobEvent.
 
     Attributes:
@@ -637,7 +639,7 @@ class JobEvent(Model[job_pb2.JobEvent], message=job_pb2.JobEvent):
     text: str
 
 
-class JobProgress(Model[job_pb2.JobProgress], message=job_pb2.JobProgress):
+class JobProgress(Model[jobs_pb2.JobProgress], message=jobs_pb2.JobProgress):
     """A message in the stream of a job. One is sent for each new step and each new event. Within a step, one is sent
     when the percentage has changed, but at most once a second, and every 10 seconds while the job reports the same
     percentage.
@@ -661,7 +663,7 @@ class JobProgress(Model[job_pb2.JobProgress], message=job_pb2.JobProgress):
     changes: PartChanges | None
 
 
-class KitReceiptStatus(Model[snapshot_pb2.KitReceiptStatus], message=snapshot_pb2.KitReceiptStatus):
+class KitReceiptStatus(Model[snapshots_pb2.KitReceiptStatus], message=snapshots_pb2.KitReceiptStatus):
     """Whether a recovery kit is current. The coordinator knows only its receipt, which contains no secret.
 
     Attributes:
@@ -680,7 +682,7 @@ class KitReceiptStatus(Model[snapshot_pb2.KitReceiptStatus], message=snapshot_pb
     has_authority: bool
 
 
-class KitReceipts(Model[snapshot_pb2.KitReceipts], message=snapshot_pb2.KitReceipts):
+class KitReceipts(Model[snapshots_pb2.KitReceipts], message=snapshots_pb2.KitReceipts):
     """The recovery kits that contain a repository: the latest one of each cluster.
 
     Attributes:
@@ -769,7 +771,7 @@ class MemberList(Model[node_pb2.MemberList], message=node_pb2.MemberList):
     replacements: list[NodeReplacement]
 
 
-class NextRun(Model[policy_pb2.NextRun], message=policy_pb2.NextRun):
+class NextRun(Model[policies_pb2.NextRun], message=policies_pb2.NextRun):
     """The model of the message NextRun.
 
     Attributes:
@@ -886,7 +888,7 @@ class NodeStatus(Model[node_pb2.NodeStatus], message=node_pb2.NodeStatus):
     repair: RepairStatus | None
 
 
-class OpenStatement(Model[change_pb2.OpenStatement], message=change_pb2.OpenStatement):
+class OpenStatement(Model[changes_pb2.OpenStatement], message=changes_pb2.OpenStatement):
     """A statement of which a standby has applied only some writes.
 
     Attributes:
@@ -901,7 +903,7 @@ class OpenStatement(Model[change_pb2.OpenStatement], message=change_pb2.OpenStat
     time: datetime | None
 
 
-class OtherSnapshots(Model[snapshot_pb2.OtherSnapshots], message=snapshot_pb2.OtherSnapshots):
+class OtherSnapshots(Model[snapshots_pb2.OtherSnapshots], message=snapshots_pb2.OtherSnapshots):
     """The snapshots of other lineages that a request is about.
 
     Attributes:
@@ -923,7 +925,7 @@ class OtherSnapshots(Model[snapshot_pb2.OtherSnapshots], message=snapshot_pb2.Ot
     window_short: bool
 
 
-class PartChanges(Model[recovery_pb2.PartChanges], message=recovery_pb2.PartChanges):
+class PartChanges(Model[recovery_job_pb2.PartChanges], message=recovery_job_pb2.PartChanges):
     """Some changes of the recovery of a part. Conflicts come first. A record can have several actions.
 
     Attributes:
@@ -933,7 +935,7 @@ class PartChanges(Model[recovery_pb2.PartChanges], message=recovery_pb2.PartChan
     records: list[PlannedRecord]
 
 
-class PartReport(Model[recovery_pb2.PartReport], message=recovery_pb2.PartReport):
+class PartReport(Model[recovery_job_pb2.PartReport], message=recovery_job_pb2.PartReport):
     """The numbers are of records.
 
     Attributes:
@@ -976,7 +978,7 @@ class PartReport(Model[recovery_pb2.PartReport], message=recovery_pb2.PartReport
     skipped_records: list[PlannedRecord]
 
 
-class PlannedRecord(Model[recovery_pb2.PlannedRecord], message=recovery_pb2.PlannedRecord):
+class PlannedRecord(Model[recovery_job_pb2.PlannedRecord], message=recovery_job_pb2.PlannedRecord):
     """The model of the message PlannedRecord.
 
     Attributes:
@@ -998,7 +1000,7 @@ class PlannedRecord(Model[recovery_pb2.PlannedRecord], message=recovery_pb2.Plan
     more_fields: int
 
 
-class Policy(Model[policy_pb2.Policy], message=policy_pb2.Policy):
+class Policy(Model[policies_pb2.Policy], message=policies_pb2.Policy):
     """The model of the message Policy.
 
     Attributes:
@@ -1064,7 +1066,7 @@ class Policy(Model[policy_pb2.Policy], message=policy_pb2.Policy):
     warnings: list[str]
 
 
-class PolicyCopies(Model[policy_pb2.PolicyCopies], message=policy_pb2.PolicyCopies):
+class PolicyCopies(Model[policies_pb2.PolicyCopies], message=policies_pb2.PolicyCopies):
     """The copies of a policy's snapshots in one repository.
 
     Attributes:
@@ -1082,7 +1084,7 @@ class PolicyCopies(Model[policy_pb2.PolicyCopies], message=policy_pb2.PolicyCopi
     last_error: str
 
 
-class PolicyDrill(Model[policy_pb2.PolicyDrill], message=policy_pb2.PolicyDrill):
+class PolicyDrill(Model[policies_pb2.PolicyDrill], message=policies_pb2.PolicyDrill):
     """The state of a policy's restore drills.
 
     Attributes:
@@ -1100,7 +1102,7 @@ class PolicyDrill(Model[policy_pb2.PolicyDrill], message=policy_pb2.PolicyDrill)
     last_error: str
 
 
-class PolicyEvent(Model[policy_pb2.PolicyEvent], message=policy_pb2.PolicyEvent):
+class PolicyEvent(Model[policies_pb2.PolicyEvent], message=policies_pb2.PolicyEvent):
     """The model of the message PolicyEvent.
 
     Attributes:
@@ -1174,7 +1176,7 @@ class RecordVersion(Model[history_pb2.RecordVersion], message=history_pb2.Record
     body: str
 
 
-class RecoverRequest(Model[recovery_pb2.RecoverRequest], message=recovery_pb2.RecoverRequest):
+class RecoverRequest(Model[recovery_job_pb2.RecoverRequest], message=recovery_job_pb2.RecoverRequest):
     """The model of the message RecoverRequest.
 
     Attributes:
@@ -1225,7 +1227,7 @@ class RecoverRequest(Model[recovery_pb2.RecoverRequest], message=recovery_pb2.Re
     point: ResolvedTarget | None
 
 
-class Recovery(Model[recovery_pb2.Recovery], message=recovery_pb2.Recovery):
+class Recovery(Model[recovery_job_pb2.Recovery], message=recovery_job_pb2.Recovery):
     """What only the job of a recovery or an undo has.
 
     Attributes:
@@ -1247,7 +1249,7 @@ class Recovery(Model[recovery_pb2.Recovery], message=recovery_pb2.Recovery):
     start_index: int
 
 
-class RecoveryProgress(Model[recovery_pb2.RecoveryProgress], message=recovery_pb2.RecoveryProgress):
+class RecoveryProgress(Model[recovery_job_pb2.RecoveryProgress], message=recovery_job_pb2.RecoveryProgress):
     """The model of the message RecoveryProgress.
 
     Attributes:
@@ -1261,7 +1263,7 @@ class RecoveryProgress(Model[recovery_pb2.RecoveryProgress], message=recovery_pb
     total: int
 
 
-class RecoveryReport(Model[recovery_pb2.RecoveryReport], message=recovery_pb2.RecoveryReport):
+class RecoveryReport(Model[recovery_job_pb2.RecoveryReport], message=recovery_job_pb2.RecoveryReport):
     """What a recovery has done, or what a dry run would do. It has no values of records.
 
     Attributes:
@@ -1280,7 +1282,7 @@ class RecoveryReport(Model[recovery_pb2.RecoveryReport], message=recovery_pb2.Re
     statement_id: str
 
 
-class RecoverySelection(Model[recovery_pb2.RecoverySelection], message=recovery_pb2.RecoverySelection):
+class RecoverySelection(Model[recovery_job_pb2.RecoverySelection], message=recovery_job_pb2.RecoverySelection):
     """A part of a database.
 
     Attributes:
@@ -1396,7 +1398,7 @@ class ReplicaLease(Model[node_pb2.ReplicaLease], message=node_pb2.ReplicaLease):
     soft: bool
 
 
-class Replication(Model[change_pb2.Replication], message=change_pb2.Replication):
+class Replication(Model[changes_pb2.Replication], message=changes_pb2.Replication):
     """The role of a cluster, as replicated state.
 
     Attributes:
@@ -1434,7 +1436,7 @@ class RepositoryProtection(Model[node_pb2.RepositoryProtection], message=node_pb
     lock_days: int
 
 
-class RepositoryStatus(Model[snapshot_pb2.RepositoryStatus], message=snapshot_pb2.RepositoryStatus):
+class RepositoryStatus(Model[snapshots_pb2.RepositoryStatus], message=snapshots_pb2.RepositoryStatus):
     """The model of the message RepositoryStatus.
 
     Attributes:
@@ -1518,7 +1520,7 @@ class ResolvedTarget(Model[recovery_target_pb2.ResolvedTarget], message=recovery
     fallback_snapshot_id: str
 
 
-class ResolvedUndo(Model[recovery_pb2.ResolvedUndo], message=recovery_pb2.ResolvedUndo):
+class ResolvedUndo(Model[recovery_job_pb2.ResolvedUndo], message=recovery_job_pb2.ResolvedUndo):
     """The statements that an UndoSelection means.
 
     Attributes:
@@ -1670,7 +1672,7 @@ class RetentionDecision(Model[retention_pb2.RetentionDecision], message=retentio
     repository: str
 
 
-class RetentionRules(Model[policy_pb2.RetentionRules], message=policy_pb2.RetentionRules):
+class RetentionRules(Model[policies_pb2.RetentionRules], message=policies_pb2.RetentionRules):
     """Which snapshots to keep. Retention deletes all others. If all values are 0, it deletes nothing.
 
     Attributes:
@@ -1695,7 +1697,7 @@ class RetentionRules(Model[policy_pb2.RetentionRules], message=policy_pb2.Retent
     minimum: int
 
 
-class Schedule(Model[policy_pb2.Schedule], message=policy_pb2.Schedule):
+class Schedule(Model[policies_pb2.Schedule], message=policies_pb2.Schedule):
     """The model of the message Schedule.
 
     Attributes:
@@ -1740,7 +1742,7 @@ class ScrubStatus(Model[node_pb2.ScrubStatus], message=node_pb2.ScrubStatus):
     obstacle: str
 
 
-class SnapshotDetails(Model[snapshot_pb2.SnapshotDetails], message=snapshot_pb2.SnapshotDetails):
+class SnapshotDetails(Model[snapshots_pb2.SnapshotDetails], message=snapshots_pb2.SnapshotDetails):
     """The model of the message SnapshotDetails.
 
     Attributes:
@@ -1802,7 +1804,7 @@ class SnapshotDetails(Model[snapshot_pb2.SnapshotDetails], message=snapshot_pb2.
     sole_base_end: datetime | None
 
 
-class SnapshotExplanation(Model[snapshot_pb2.SnapshotExplanation], message=snapshot_pb2.SnapshotExplanation):
+class SnapshotExplanation(Model[snapshots_pb2.SnapshotExplanation], message=snapshots_pb2.SnapshotExplanation):
     """The model of the message SnapshotExplanation.
 
     Attributes:
@@ -1814,7 +1816,7 @@ class SnapshotExplanation(Model[snapshot_pb2.SnapshotExplanation], message=snaps
     policy: str
 
 
-class SnapshotSummary(Model[snapshot_pb2.SnapshotSummary], message=snapshot_pb2.SnapshotSummary):
+class SnapshotSummary(Model[snapshots_pb2.SnapshotSummary], message=snapshots_pb2.SnapshotSummary):
     """The model of the message SnapshotSummary.
 
     Attributes:
@@ -1885,7 +1887,7 @@ class SpaceHolder(Model[node_pb2.SpaceHolder], message=node_pb2.SpaceHolder):
     bytes: int
 
 
-class StandbySource(Model[change_pb2.StandbySource], message=change_pb2.StandbySource):
+class StandbySource(Model[changes_pb2.StandbySource], message=changes_pb2.StandbySource):
     """The archive that a standby follows.
 
     Attributes:
@@ -1974,7 +1976,7 @@ class StatementSummary(Model[history_pb2.StatementSummary], message=history_pb2.
     fields: list[str]
 
 
-class StepProgress(Model[job_pb2.StepProgress], message=job_pb2.StepProgress):
+class StepProgress(Model[jobs_pb2.StepProgress], message=jobs_pb2.StepProgress):
     """How far one step of a job is. A backup spends nearly all of its time in the step `snapshot`.
 
     Attributes:
@@ -1999,7 +2001,7 @@ class StepProgress(Model[job_pb2.StepProgress], message=job_pb2.StepProgress):
     repository_wait: RepositoryWait | None
 
 
-class Token(Model[access_pb2.Token], message=access_pb2.Token):
+class Token(Model[users_pb2.Token], message=users_pb2.Token):
     """The model of the message Token.
 
     Attributes:
@@ -2011,7 +2013,7 @@ class Token(Model[access_pb2.Token], message=access_pb2.Token):
     info: TokenInfo | None
 
 
-class TokenInfo(Model[access_pb2.TokenInfo], message=access_pb2.TokenInfo):
+class TokenInfo(Model[users_pb2.TokenInfo], message=users_pb2.TokenInfo):
     """The model of the message TokenInfo.
 
     Attributes:
@@ -2028,7 +2030,7 @@ class TokenInfo(Model[access_pb2.TokenInfo], message=access_pb2.TokenInfo):
     expires: datetime | None
 
 
-class UndoSelection(Model[recovery_pb2.UndoSelection], message=recovery_pb2.UndoSelection):
+class UndoSelection(Model[recovery_job_pb2.UndoSelection], message=recovery_job_pb2.UndoSelection):
     """Statements or transactions of one database in the history of this cluster: by their ids, or by time.
 
     Attributes:
@@ -2047,7 +2049,7 @@ class UndoSelection(Model[recovery_pb2.UndoSelection], message=recovery_pb2.Undo
     resolved: ResolvedUndo | None
 
 
-class UploadResponse(Model[recovery_pb2.UploadResponse], message=recovery_pb2.UploadResponse):
+class UploadResponse(Model[recoveries_pb2.UploadResponse], message=recoveries_pb2.UploadResponse):
     """The model of the message UploadResponse.
 
     Attributes:
@@ -2059,7 +2061,7 @@ class UploadResponse(Model[recovery_pb2.UploadResponse], message=recovery_pb2.Up
     upload_id: str | None
 
 
-class User(Model[access_pb2.User], message=access_pb2.User):
+class User(Model[users_pb2.User], message=users_pb2.User):
     """The model of the message User.
 
     Attributes:
@@ -2080,7 +2082,7 @@ class User(Model[access_pb2.User], message=access_pb2.User):
     tokens: list[TokenInfo]
 
 
-class VerifyProgress(Model[snapshot_pb2.VerifyProgress], message=snapshot_pb2.VerifyProgress):
+class VerifyProgress(Model[snapshots_pb2.VerifyProgress], message=snapshots_pb2.VerifyProgress):
     """The model of the message VerifyProgress.
 
     Attributes:
@@ -2099,7 +2101,7 @@ class VerifyProgress(Model[snapshot_pb2.VerifyProgress], message=snapshot_pb2.Ve
     repository_wait: RepositoryWait | None
 
 
-class WholeDatabaseReport(Model[recovery_pb2.WholeDatabaseReport], message=recovery_pb2.WholeDatabaseReport):
+class WholeDatabaseReport(Model[recovery_job_pb2.WholeDatabaseReport], message=recovery_job_pb2.WholeDatabaseReport):
     """The model of the message WholeDatabaseReport.
 
     Attributes:

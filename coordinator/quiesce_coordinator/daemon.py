@@ -13,16 +13,19 @@ from prometheus_client import Metric
 
 from quiesce.text import clock_ms
 from quiesce.v1 import (
-    health_pb2_grpc,
-    job_pb2_grpc,
-    orientdb_pb2_grpc,
-    policy_pb2_grpc,
+    backups_pb2_grpc,
+    conditions_pb2_grpc,
+    drills_pb2_grpc,
+    jobs_pb2_grpc,
+    orientdb_files_pb2_grpc,
+    policies_pb2_grpc,
+    recoveries_pb2_grpc,
     retention_pb2_grpc,
-    snapshot_pb2_grpc,
     snapshot_records_pb2_grpc,
+    snapshots_pb2_grpc,
     standby_pb2_grpc,
 )
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_RECOVERY, Job
 from quiesce_coordinator.api.callers import CallerCache
 from quiesce_coordinator.api.forwarding import LeaderForwarder
 from quiesce_coordinator.api.jobs import (
@@ -230,20 +233,20 @@ class RunningCoordinator:
         self._orientdb_files = OrientDbFilesService(
             spool=spool, cluster=config.cluster, stall_s=self._stall_s, idle_s=IMPORT_EXPORT_IDLE_S
         )
-        job_pb2_grpc.add_JobsServicer_to_server(JobsService(jobs), server)
-        job_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs, self._backups), server)
-        job_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
-        job_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
-        policy_pb2_grpc.add_PoliciesServicer_to_server(policies, server)
+        jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(jobs), server)
+        backups_pb2_grpc.add_BackupsServicer_to_server(BackupsService(jobs, self._backups), server)
+        drills_pb2_grpc.add_DrillsServicer_to_server(DrillsService(jobs, self._scheduler), server)
+        recoveries_pb2_grpc.add_RecoveriesServicer_to_server(RecoveriesService(jobs, self._recoveries), server)
+        policies_pb2_grpc.add_PoliciesServicer_to_server(policies, server)
         retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=self._pruner), server)
-        snapshot_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
+        snapshots_pb2_grpc.add_SnapshotsServicer_to_server(self._snapshots, server)
         snapshot_records_pb2_grpc.add_SnapshotRecordsServicer_to_server(records, server)
         standby = StandbyService(
             context, self._queue, self._standby, self._fencing, self._copier, jobs.check_no_other_leader
         )
         standby_pb2_grpc.add_StandbyServicer_to_server(standby, server)
-        health_pb2_grpc.add_ConditionsServicer_to_server(self._monitor, server)
-        orientdb_pb2_grpc.add_OrientDbFilesServicer_to_server(self._orientdb_files, server)
+        conditions_pb2_grpc.add_ConditionsServicer_to_server(self._monitor, server)
+        orientdb_files_pb2_grpc.add_OrientDbFilesServicer_to_server(self._orientdb_files, server)
 
     def _handle_ended_job(self, job: Job) -> None:
         if job.kind == JOB_KIND_BACKUP:

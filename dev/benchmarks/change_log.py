@@ -20,7 +20,7 @@ from dev.benchmarks.request_rates import IN_FLIGHT
 from dev.benchmarks.systems import BATCH, BATCHES_IN_FLIGHT, QuiesceSystem
 from dev.harness.archiving import find_archiver, turn_on
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.changes_pb2 import ChangeLogStatus
 
 SCALE = float(os.environ.get("SCALE", "1"))
 ROUNDS = 5

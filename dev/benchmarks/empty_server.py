@@ -16,7 +16,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1._async import HealthServicer
 
 from dev.benchmarks.records import RECORD_BYTES
-from quiesce.v1.record_pb2 import GetRequest, GetResponse, Record, WriteRequest, WriteResponse
+from quiesce.v1.records_pb2 import GetRequest, GetResponse, Record, WriteRequest, WriteResponse
 
 _SERVICE = "quiesce.v1.Records"
 

@@ -26,7 +26,7 @@ from dev.harness.archiving import turn_on
 from dev.harness.cluster import Cluster
 from dev.harness.standby import read_newest_status
 from quiesce import RID, Database, Key, QuiesceError, create, create_edge
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 
 SCANS = {
     "scan": "SELECT count(*) AS n FROM P WHERE x = 5",

@@ -17,7 +17,7 @@ from dev.harness.archives import get_position, read_timeline
 from dev.harness.archiving import turn_on, wait_until_restorable
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.v1.change_pb2 import Change, LogEvent
+from quiesce.v1.changes_pb2 import Change, LogEvent
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, list_archived_timelines
 from quiesce_core.repository.archive.archive_format import ChangeFile, ChangeFileHeader, Header

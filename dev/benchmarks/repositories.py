@@ -15,7 +15,7 @@ from dev.benchmarks.measure import Spread
 from dev.harness.reference_segments import encode_segments
 from dev.harness.s3_server import running_s3
 from quiesce.text import clock_ms
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key

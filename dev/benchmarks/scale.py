@@ -35,10 +35,10 @@ from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
 from quiesce.records import update
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, RecordCluster, SchemaChange
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, ClassDefinition, RecordCluster, SchemaChange
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Fill, Operation
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Fill, Operation
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
 from quiesce_core.base import parent_death
 from quiesce_core.base.durable_files import remove_tree, write_durably

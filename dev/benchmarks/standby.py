@@ -22,7 +22,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.standby import open_standby, read_newest_status
 from dev.harness.waiting import until
 from quiesce import Client
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Operation
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, Operation
 
 # The goals, which the table shows in the place of another system.
 _LAG_S, _COPY_LAG_S, _PROMOTION_S = 6, 20, 10

@@ -15,11 +15,11 @@ from dev.demo.running import UpResult
 from quiesce import Client
 from quiesce.client import Coordinator
 from quiesce.text import format_size
-from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, node_pb2
+from quiesce.v1 import backup_job_pb2, backups_pb2_grpc, jobs_pb2, node_pb2
 
 # An incremental backup of this small database would end too soon to be watched. So the demo asks for a full backup, and
 # limits its speed so that it takes a few seconds on any machine.
-REQUEST = backup_pb2.CreateBackupRequest(full=True, rate_limit=8_000_000)
+REQUEST = backup_job_pb2.CreateBackupRequest(full=True, rate_limit=8_000_000)
 TIMEOUT_S = 300
 
 
@@ -46,7 +46,7 @@ def take_backup(cluster: UpResult) -> Backup:
     return backup
 
 
-def call_create(cluster: UpResult) -> job_pb2.Job:
+def call_create(cluster: UpResult) -> jobs_pb2.Job:
     """Call Backups.Create, and return the finished job. Raises grpc.RpcError if the backup fails."""
     tls = grpc.ssl_channel_credentials(root_certificates=cluster.ca.read_bytes())
     metadata = (("authorization", f"Bearer {cluster.token}"),)
@@ -58,7 +58,7 @@ def call_create(cluster: UpResult) -> job_pb2.Job:
         Progress(*columns, console=console, transient=True) as display,
     ):
         bar = display.add_task("backup")
-        for update in job_pb2_grpc.BackupsStub(channel).Create(REQUEST, metadata=metadata, timeout=TIMEOUT_S):
+        for update in backups_pb2_grpc.BackupsStub(channel).Create(REQUEST, metadata=metadata, timeout=TIMEOUT_S):
             display.update(bar, description=update.step)
             if update.HasField("progress"):
                 display.update(bar, completed=update.progress.percent)

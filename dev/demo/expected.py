@@ -13,7 +13,7 @@ from quiesce.indexing import build_index_entries
 from quiesce.records import Document, decode_document
 from quiesce.rpc import open_channel
 from quiesce.rpc.credentials import build_auth_metadata, resolve_credentials
-from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
+from quiesce.v1 import databases_pb2, records_pb2, records_pb2_grpc
 from quiesce_core.schema.bodies import validate_and_read_class
 from quiesce_core.schema.compiled_schema import CompiledSchema
 
@@ -25,7 +25,7 @@ class Content:
     """Records by place as (version, body), and the log index at which they were read."""
 
     index: int
-    database: database_pb2.Database
+    database: databases_pb2.Database
     records: dict[Place, tuple[int, bytes]] = field(default_factory=dict)
 
 
@@ -34,8 +34,8 @@ async def read_content(address: str, database: str) -> Content:
     content: Content | None = None
     credentials = resolve_credentials(address)
     async with open_channel(address, credentials) as channel:
-        request = record_pb2.ScanRequest(database=database, whole_database=True)
-        async for answer in record_pb2_grpc.RecordsStub(channel).Scan(
+        request = records_pb2.ScanRequest(database=database, whole_database=True)
+        async for answer in records_pb2_grpc.RecordsStub(channel).Scan(
             request, metadata=build_auth_metadata(credentials)
         ):
             if content is None:
@@ -51,8 +51,8 @@ async def read_entries(address: str, database: str, index_name: str) -> set[tupl
     found: set[tuple[bytes, Place]] = set()
     credentials = resolve_credentials(address)
     async with open_channel(address, credentials) as channel:
-        request = record_pb2.ScanIndexRequest(database=database, index_name=index_name)
-        async for answer in record_pb2_grpc.RecordsStub(channel).ScanIndex(
+        request = records_pb2.ScanIndexRequest(database=database, index_name=index_name)
+        async for answer in records_pb2_grpc.RecordsStub(channel).ScanIndex(
             request, metadata=build_auth_metadata(credentials)
         ):
             found.update((entry.key, (entry.id.cluster, entry.id.position)) for entry in answer.entries)
@@ -60,7 +60,7 @@ async def read_entries(address: str, database: str, index_name: str) -> set[tupl
 
 
 def expected_entries(
-    database: database_pb2.Database, records: dict[Place, tuple[int, bytes]]
+    database: databases_pb2.Database, records: dict[Place, tuple[int, bytes]]
 ) -> dict[str, set[tuple[bytes, Place]]]:
     """Return the entries that each index that is kept must have for these records."""
     schema = CompiledSchema(database)
@@ -115,7 +115,7 @@ def differences(
 
 
 async def index_differences(
-    address: str, database: database_pb2.Database, records: dict[Place, tuple[int, bytes]]
+    address: str, database: databases_pb2.Database, records: dict[Place, tuple[int, bytes]]
 ) -> tuple[int, list[str]]:
     """Compare a node's index entries with what the records say; return how many there must be, and what is wrong."""
     wrong: list[str] = []

@@ -11,7 +11,7 @@ from dev.harness.waiting import until
 from quiesce.client import Coordinator
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_duration, format_time
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 
 POLICY = "frequent"
 # A policy cannot run more often than once a minute.

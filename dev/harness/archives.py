@@ -11,7 +11,7 @@ import lz4.frame
 import msgspec
 
 from quiesce.records.changes import ChangePosition, derive_statement_id
-from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import measure_header

@@ -15,7 +15,7 @@ from quiesce import AsyncClient
 from quiesce.client import Coordinator
 from quiesce.client.admin import to_status_protos
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport
+from quiesce.v1.conditions_pb2 import ArchiveStatus, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_coordinator.health.report import fetch_health
 from quiesce_core.server.daemon_certificate import get_daemon_credentials

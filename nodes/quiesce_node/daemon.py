@@ -27,14 +27,14 @@ from quiesce.errors import DamagedStore, QuiesceError, is_error
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import (
-    access_pb2_grpc,
     audit_pb2_grpc,
-    change_pb2_grpc,
-    database_pb2_grpc,
+    changes_pb2_grpc,
+    databases_pb2_grpc,
     node_pb2_grpc,
-    record_pb2_grpc,
+    records_pb2_grpc,
+    users_pb2_grpc,
 )
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_core.daemon.metrics import build_request_metrics, serve_metrics
@@ -568,11 +568,13 @@ class RunningNode:
         )
         self._intake.hook_builders.append(partial(build_role_check, self._read_replication))
         clients = self._intake.as_server
-        record_pb2_grpc.add_RecordsServicer_to_server(records, clients)
-        database_pb2_grpc.add_DatabasesServicer_to_server(DatabasesService(calls, reads, proposals, scheduler), clients)
+        records_pb2_grpc.add_RecordsServicer_to_server(records, clients)
+        databases_pb2_grpc.add_DatabasesServicer_to_server(
+            DatabasesService(calls, reads, proposals, scheduler), clients
+        )
         self._tokens = UserTokens(reads, self._state)
         users = UsersService(calls, self._tokens, proposals, self._state)
-        access_pb2_grpc.add_UsersServicer_to_server(users, clients)
+        users_pb2_grpc.add_UsersServicer_to_server(users, clients)
         audit_pb2_grpc.add_AuditServicer_to_server(AuditService(calls, reads, proposals), clients)
         changes = ChangesService(
             calls,
@@ -583,7 +585,7 @@ class RunningNode:
             get_limit_bytes=self._trimmer.get_limit_bytes,
             stall_s=self._config.scan_stall,
         )
-        change_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
+        changes_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
         if server.authorizer is not None:
             server.authorizer.authenticate_user = self._tokens.authenticate
             server.authorizer.find_cached_user = self._tokens.find_cached_caller

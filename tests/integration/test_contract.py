@@ -30,7 +30,7 @@ from quiesce.limits import (
     USER_DATABASES,
 )
 from quiesce.rpc import from_rpc_error, open_channel
-from quiesce.v1.database_pb2 import GetDatabaseRequest
+from quiesce.v1.databases_pb2 import GetDatabaseRequest
 from quiesce_coordinator.api import policies as service
 from quiesce_coordinator.api.orientdb import CHUNK_BYTES
 from quiesce_coordinator.api.snapshots import MAX_LISTED_OTHERS

@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 
 from quiesce.client import AsyncClient
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import ScanResponse
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_core.orientdb.compare import DatabaseContent, Differences, compare_databases, read_export_content
 from quiesce_core.orientdb.record_text import ExportedRecord
 

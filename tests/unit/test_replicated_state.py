@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from dev.harness.paths import ROOT
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_coordinator.cluster_state.job_store import JOB_CLASS_NAMES
 from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED

@@ -24,7 +24,7 @@ import quiesce_core.records
 from dev.harness.paths import ROOT, locate_module
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
-from quiesce.v1.database_pb2 import ClassDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition
 from quiesce_core.schema import constraints
 from tests.support.sampling import examples
 

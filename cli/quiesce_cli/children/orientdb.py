@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 
 from quiesce.errors import QuiesceError
-from quiesce.v1.orientdb_pb2 import ExportResponse, FileNotice, FileProgress, ImportResponse
+from quiesce.v1.orientdb_files_pb2 import ExportResponse, FileNotice, FileProgress, ImportResponse
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.commands.data.export import export_with_defaults
 from quiesce_cli.terminal.commands.data.import_ import import_in_process, import_options_from_message

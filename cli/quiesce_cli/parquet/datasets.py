@@ -13,7 +13,7 @@ from quiesce import reasons
 from quiesce.limits import PARQUET_COLUMNS
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_upper_case
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
 
 RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN = "_rid", "_version", "_class", "_json"
 # It has a dash, so no class gets this name.

@@ -16,7 +16,7 @@ from quiesce.errors import QuiesceError
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.sql.times import attach_time_zone
-from quiesce.v1.record_pb2 import ScanResponse
+from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.parquet.datasets import Dataset, PropertyColumn, plan_columns, select_datasets
 from quiesce_cli.parquet.destination import ExportDestination
 from quiesce_core._native import split_scan

@@ -17,16 +17,16 @@ from quiesce.text import (
     format_time,
     format_time_of_day,
 )
-from quiesce.v1.database_pb2 import IndexDefinition
-from quiesce.v1.job_pb2 import Job, JobEvent
+from quiesce.v1.databases_pb2 import IndexDefinition
+from quiesce.v1.jobs_pb2 import Job, JobEvent
 from quiesce.v1.node_pb2 import RepositoryWait, RestoreProgress, RestoreStep
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.output import Output, StagedProgress
 from quiesce_core.base.client_impact import impact_to_json
 
 if TYPE_CHECKING:
-    from quiesce.v1.health_pb2 import ArchivePeriod
+    from quiesce.v1.conditions_pb2 import ArchivePeriod
     from quiesce_core.repository.archive.window import Period
 
 # A wait is shown after its request has failed, or has been running, for this long.

@@ -13,8 +13,8 @@ from quiesce.records.changes import format_statement_id
 from quiesce.records.recovery_target import format_point
 from quiesce.text import escape_to_single_line, format_amount, format_time
 from quiesce.v1.history_pb2 import RecordVersion
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_DELETE,
     RECORD_ACTION_PUT_BACK,
     PartReport,

@@ -17,10 +17,10 @@ from quiesce.limits import STATUS_JOBS, STATUS_POLICIES, STATUS_SNAPSHOTS
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.policy_pb2 import Policy
-from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
+from quiesce.v1.conditions_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.policies_pb2 import Policy
+from quiesce.v1.snapshots_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.web.headlines import (
     CALENDAR_DAYS,

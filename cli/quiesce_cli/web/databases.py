@@ -30,8 +30,8 @@ from quiesce.records.schema import Schema
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
-from quiesce.v1.orientdb_pb2 import ImportHeader
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition
+from quiesce.v1.orientdb_files_pb2 import ImportHeader
 from quiesce_cli.web.requests import WebRequest, build_json_response
 from quiesce_core.orientdb import ImportOptions, ImportReport, export_database, import_database
 from quiesce_core.server.access import Caller

@@ -15,8 +15,8 @@ from quiesce.limits import STATUS_POLICIES, STATUS_RECENT_JOBS, STATUS_REQUEST_S
 from quiesce.rpc.conversion import to_protos
 from quiesce.unicode import to_lower_case
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_CANCEL, Right
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.policy_pb2 import Policy
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.schedule_text import format_schedule
 from quiesce_cli.web.headlines import build_jobs_headline

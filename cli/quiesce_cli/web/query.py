@@ -21,7 +21,7 @@ from quiesce.records import Document, RecordKind, encode_columns, encode_documen
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER, FORWARDED_HOST
 from quiesce.rpc.tls import TrustedAuthorities
 from quiesce.sql.rows import RecordRow, SqlRow
-from quiesce.v1 import query_pb2, query_pb2_grpc, record_pb2
+from quiesce.v1 import query_pb2, query_pb2_grpc, records_pb2
 from quiesce_cli.web.capacity import WebCapacity
 from quiesce_cli.web.record_json import convert_rid_strings, decode_submitted_document
 from quiesce_cli.web.sessions import WebSessions
@@ -163,7 +163,7 @@ def _run_command(
         client.raw, thread, request.database, request.statement, *_decode_parameters(request.parameters)
     )
     created = [
-        record_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)
+        records_pb2.Record(cluster=row.rid.cluster, position=row.rid.position, version=row.version)
         for row in result.records
         if isinstance(row, RecordRow)
     ]

@@ -30,8 +30,8 @@ from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, NotAllowe
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.schema import Schema
 from quiesce.sql.rows import RecordRow
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.conditions_pb2 import HealthReport
+from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.node_report import build_node_reports
 from quiesce_cli.web.backups import BackupReader
 from quiesce_cli.web.databases import describe_database

@@ -23,8 +23,9 @@ from quiesce.records.recovery_target import to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms, to_enum_value
 from quiesce.rpc.credentials import require_tls
-from quiesce.v1.access_pb2 import Role, User
+from quiesce.v1.access_pb2 import Role
 from quiesce.v1.audit_pb2 import AuditChain, AuditChainState, AuditEntry
+from quiesce.v1.users_pb2 import User
 
 
 class AsyncUsers:

@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, OutcomeUnknown, QuiesceError, is_error
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 
 if TYPE_CHECKING:
-    from quiesce.v1.record_pb2_grpc import RecordsAsyncStub
+    from quiesce.v1.records_pb2_grpc import RecordsAsyncStub
 
     Metadata = tuple[tuple[str, str], ...]
 # Larger requests are sent alone.
@@ -138,7 +138,7 @@ class BatchedMethod:
 
     async def _send_batch(self, batch: Sequence[_PendingRequest], metadata: Metadata) -> None:
         with self._batcher.track_call():
-            request = record_pb2.CombineRequest(max_response_bytes=MESSAGE_BYTES)
+            request = records_pb2.CombineRequest(max_response_bytes=MESSAGE_BYTES)
             for pending in batch:
                 getattr(request.parts.add(), self._kind).CopyFrom(pending.request)
             timeout_s = max(pending.timeout_s for pending in batch)
@@ -152,7 +152,7 @@ class BatchedMethod:
             for pending in batch:
                 _resolve_future(pending.response, remaining_error)
 
-    def _unpack_part(self, part: record_pb2.CombineResponse.Part) -> Any:
+    def _unpack_part(self, part: records_pb2.CombineResponse.Part) -> Any:
         if not part.HasField("error"):
             return getattr(part, self._kind)
         return reasons.build_error_from_reason(

@@ -50,7 +50,7 @@ from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1 import node_pb2
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable

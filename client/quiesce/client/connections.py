@@ -22,13 +22,13 @@ from quiesce.rpc.channel import wait_for_pending_results
 from quiesce.rpc.credentials import Credentials, Metadata, build_auth_metadata
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.rpc.tls import TrustedAuthorities, read_authority_ends
-from quiesce.v1 import record_pb2_grpc
-from quiesce.v1.record_pb2 import ScanRequest
+from quiesce.v1 import records_pb2_grpc
+from quiesce.v1.records_pb2 import ScanRequest
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
 
-    from quiesce.v1.record_pb2 import (
+    from quiesce.v1.records_pb2 import (
         GetRequest,
         GetResponse,
         LookupRequest,
@@ -36,7 +36,7 @@ if TYPE_CHECKING:
         WriteRequest,
         WriteResponse,
     )
-    from quiesce.v1.record_pb2_grpc import RecordsAsyncStub
+    from quiesce.v1.records_pb2_grpc import RecordsAsyncStub
 
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -49,7 +49,7 @@ class Connection:
 
     def __init__(self, channel: grpc.aio.Channel, read_batcher: Batcher, write_batcher: Batcher) -> None:
         self.channel = channel
-        self.records: RecordsAsyncStub = record_pb2_grpc.RecordsStub(channel)
+        self.records: RecordsAsyncStub = records_pb2_grpc.RecordsStub(channel)
         # These methods of `records` for many small requests.
         self.get: UnaryUnaryMultiCallable[GetRequest, GetResponse] = cast(
             "Any", BatchedMethod(self.records, "get", read_batcher)

@@ -18,9 +18,9 @@ from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
 from quiesce.records.schema import Schema
 from quiesce.rpc.method import Idempotency
-from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1 import records_pb2
+from quiesce.v1.databases_pb2 import SchemaChange
+from quiesce.v1.records_pb2 import Operation
 
 if TYPE_CHECKING:
     from quiesce.client.sql.transactions import AsyncTransaction
@@ -148,7 +148,7 @@ class AsyncDatabase:
             1815
         """
         request = arguments.build_message(
-            record_pb2.LookupRequest,
+            records_pb2.LookupRequest,
             database=self.name,
             index_name=arguments.check_text("index_name", index_name, "the name of an index"),
             keys=[

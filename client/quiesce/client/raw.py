@@ -28,9 +28,9 @@ from quiesce.records import RID, RawRecord, arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
-from quiesce.v1 import database_pb2, record_pb2
-from quiesce.v1.database_pb2 import SchemaChange
-from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
+from quiesce.v1 import databases_pb2, records_pb2
+from quiesce.v1.databases_pb2 import SchemaChange
+from quiesce.v1.records_pb2 import Operation, ScanIndexResponse
 
 if TYPE_CHECKING:
     from quiesce.client.sql.single_reads import KnownDefinition
@@ -61,19 +61,19 @@ class AsyncRawClient:
         """Return the seconds for a call with the argument `timeout`."""
         return self.calls.timeout_s if timeout is None else arguments.to_seconds("timeout", timeout)
 
-    async def list_databases(self, *, all: bool = False) -> list[database_pb2.Database]:  # noqa: A002  named like the command's option
+    async def list_databases(self, *, all: bool = False) -> list[databases_pb2.Database]:  # noqa: A002  named like the command's option
         """Return the databases. With `all`, include unfinished imports and the database `system`."""
         call = rpc.Databases.List(all=all, max_response_bytes=MESSAGE_BYTES)
         return [database for page in await fetch_pages(self.calls.call_any_node, call) for database in page.databases]
 
-    async def get_definition(self, name: str) -> database_pb2.Database:
+    async def get_definition(self, name: str) -> databases_pb2.Database:
         """Return the record clusters, classes and indexes of a database."""
         arguments.check_text("name", name, "the name of a database")
         return await self.calls.call_any_node(rpc.Databases.Get(name=name, max_response_bytes=MESSAGE_BYTES))
 
     async def create_database(
         self, name: str, *, importing: bool = False, request_id: str = ""
-    ) -> database_pb2.Database:
+    ) -> databases_pb2.Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
 
         The database keeps `request_id` (default: a random one). A second call with the same id returns the database.
@@ -86,7 +86,7 @@ class AsyncRawClient:
         call = rpc.Databases.Create(name=name, importing=importing, request_id=request_id or uuid.uuid4().hex)
         return await self.calls.call_leader(call, may_move=True)
 
-    async def publish_database(self, name: str, *, replaces: str = "") -> database_pb2.Database:
+    async def publish_database(self, name: str, *, replaces: str = "") -> databases_pb2.Database:
         """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
         arguments.check_text("name", name, "the name of a database")
         call = rpc.Databases.Publish(name=name, replaces=replaces, max_response_bytes=MESSAGE_BYTES)
@@ -143,10 +143,10 @@ class AsyncRawClient:
         stale: bool = False,
         min_index: int = 0,
         timeout_s: float | None = None,
-    ) -> record_pb2.GetResponse:
+    ) -> records_pb2.GetResponse:
         """Read records without decoding them. `AsyncDatabase.get` has the arguments."""
         request = arguments.build_message(
-            record_pb2.GetRequest,
+            records_pb2.GetRequest,
             database=arguments.check_database_name(database),
             ids=[
                 arguments.check_record_id(f"ids[{index}]", rid).to_proto()
@@ -185,7 +185,7 @@ class AsyncRawClient:
         if class_name is not None and cluster is not None:
             raise InvalidRequest(detail="a scan takes `class_name` or `cluster`, not both")
         request = arguments.build_message(
-            record_pb2.ScanRequest,
+            records_pb2.ScanRequest,
             database=arguments.check_database_name(database),
             consistency=to_read_consistency(stale),
             after=None if after is None else arguments.check_record_id("after", after).to_proto(),
@@ -196,7 +196,7 @@ class AsyncRawClient:
         if class_name is not None:
             request.class_name = arguments.check_text("class_name", class_name, "the name of a class")
         elif cluster is not None:
-            request.MergeFrom(arguments.build_message(record_pb2.ScanRequest, cluster=cluster))
+            request.MergeFrom(arguments.build_message(records_pb2.ScanRequest, cluster=cluster))
         else:
             request.whole_database = True
         batches = scan_batches(self.calls, request, resume=resume, timeout_s=timeout_s)
@@ -207,7 +207,7 @@ class AsyncRawClient:
     ) -> AsyncIterator[ScanIndexResponse]:
         """Stream the entries of an index in batches, ordered by key, as of one log index."""
         request = arguments.build_message(
-            record_pb2.ScanIndexRequest,
+            records_pb2.ScanIndexRequest,
             database=arguments.check_database_name(database),
             index_name=arguments.check_text("index_name", index_name, "the name of an index"),
             consistency=to_read_consistency(stale),
@@ -225,7 +225,7 @@ class AsyncRawClient:
 
     async def alter_schema(
         self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
-    ) -> database_pb2.Database:
+    ) -> databases_pb2.Database:
         """Apply all changes to the schema of a database, or none, and wait until new indexes are built.
 
         An index over more than 2,000 records is built after the other changes are applied. If it cannot be built, the
@@ -277,7 +277,7 @@ class AsyncRawClient:
         from quiesce.client.sql.statements import NodeView
 
         request = arguments.build_message(
-            record_pb2.OpenViewRequest,
+            records_pb2.OpenViewRequest,
             database=database,
             consistency=to_read_consistency(options.stale),
             min_index=options.min_index,
@@ -320,8 +320,8 @@ class AsyncRawClient:
                 yield batch
 
     async def _wait_for_index_builds(
-        self, database: database_pb2.Database, changes: Iterable[SchemaChange], timeout_s: float | None
-    ) -> database_pb2.Database:
+        self, database: databases_pb2.Database, changes: Iterable[SchemaChange], timeout_s: float | None
+    ) -> databases_pb2.Database:
         """Wait until the new indexes of a database are built. Drop an index that cannot be built."""
         index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
         stall_timeout_s = self.calls.timeout_s if timeout_s is None else timeout_s
@@ -355,9 +355,9 @@ class AsyncRawClient:
 
 def unpack_records(batch: bytes) -> Iterator[RawRecord]:
     """Return the records in a batch of `scan_packed`, without decoding them."""
-    return map(RawRecord.from_proto, record_pb2.ScanResponse.FromString(batch).records)
+    return map(RawRecord.from_proto, records_pb2.ScanResponse.FromString(batch).records)
 
 
-def to_read_consistency(stale: bool) -> record_pb2.ReadConsistency.ValueType:
+def to_read_consistency(stale: bool) -> records_pb2.ReadConsistency.ValueType:
     """Return the protocol's value for the argument `stale`."""
-    return record_pb2.READ_CONSISTENCY_STALE if stale else record_pb2.READ_CONSISTENCY_LINEARIZABLE
+    return records_pb2.READ_CONSISTENCY_STALE if stale else records_pb2.READ_CONSISTENCY_LINEARIZABLE

@@ -11,7 +11,7 @@ from quiesce.client.results import GetResult, WriteResult
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, arguments, encode_document, update
 from quiesce.records.record import remove_assigned_keys
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 
 # Returns the new fields of a record, or None if the record must stay as it is.
 ChangeFunction: TypeAlias = Callable[[Document], Mapping[str, Any] | None]

@@ -15,8 +15,8 @@ from quiesce.records import RID, Record
 from quiesce.records.changes import WatchToken
 from quiesce.records.types import build_pydantic_hook
 from quiesce.rpc.method import Idempotency
-from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import ScanRequest, ScanResponse
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import ScanRequest, ScanResponse
 
 
 class GetResult(dict[RID, Record]):
@@ -57,7 +57,7 @@ class Matches(list[Record]):
     __get_pydantic_core_schema__ = build_pydantic_hook(list[Record])
 
     @classmethod
-    def from_proto(cls, match: record_pb2.LookupMatch) -> Self:
+    def from_proto(cls, match: records_pb2.LookupMatch) -> Self:
         """Convert from the protocol message."""
         matches = cls(map(Record.from_proto, match.records))
         matches.truncated = match.truncated
@@ -79,7 +79,7 @@ class LookupResult(list[Matches]):
     __get_pydantic_core_schema__ = build_pydantic_hook(list[Matches])
 
     @classmethod
-    def from_proto(cls, response: record_pb2.LookupResponse) -> Self:
+    def from_proto(cls, response: records_pb2.LookupResponse) -> Self:
         """Convert from the protocol message."""
         result = cls(map(Matches.from_proto, response.matches))
         result.log_index = response.index
@@ -120,7 +120,7 @@ class WriteResult(list[WrittenRecord]):
     __get_pydantic_core_schema__ = build_pydantic_hook(list[WrittenRecord])
 
     @classmethod
-    def from_proto(cls, response: record_pb2.WriteResponse) -> Self:
+    def from_proto(cls, response: records_pb2.WriteResponse) -> Self:
         """Convert from the protocol message."""
         result = cls(WrittenRecord(RID.from_proto(record), record.version) for record in response.written)
         result.log_index = response.index
@@ -133,7 +133,7 @@ class _ScanProgress:
     log_index = 0
     watch_token: WatchToken | None = None
 
-    def _open_batch(self, encoded: bytes) -> Iterator[record_pb2.Record]:
+    def _open_batch(self, encoded: bytes) -> Iterator[records_pb2.Record]:
         batch = ScanResponse.FromString(encoded)
         # A resumed scan has later states, too. A watch must begin at the earliest one.
         if not self.log_index and batch.HasField("watch_token"):
@@ -157,7 +157,7 @@ class AsyncScan(_ScanProgress, AsyncIterator[Record]):
     def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
         """Read the records from serialized messages ScanResponse."""
         self.batches = batches
-        self._records: Iterator[record_pb2.Record] = iter(())
+        self._records: Iterator[records_pb2.Record] = iter(())
 
     async def __anext__(self) -> Record:
         while (record := next(self._records, None)) is None:
@@ -186,7 +186,7 @@ class Scan(_ScanProgress, Iterator[Record]):
     def __init__(self, batches: Generator[bytes, None, None]) -> None:
         """Read the records from serialized messages ScanResponse."""
         self._batches = batches
-        self._records: Iterator[record_pb2.Record] = iter(())
+        self._records: Iterator[records_pb2.Record] = iter(())
 
     def __next__(self) -> Record:
         while (record := next(self._records, None)) is None:
@@ -249,7 +249,7 @@ def _build_resume_request(request: ScanRequest, batch: ScanResponse) -> ScanRequ
     resume_request = ScanRequest()
     resume_request.CopyFrom(request)
     last_record = batch.records[-1]
-    resume_request.after.CopyFrom(record_pb2.RecordId(cluster=last_record.cluster, position=last_record.position))
+    resume_request.after.CopyFrom(records_pb2.RecordId(cluster=last_record.cluster, position=last_record.position))
     # Otherwise a node that is behind would return an earlier state.
     resume_request.min_index = max(request.min_index, batch.index)
     resume_request.limit = max(0, request.limit - len(batch.records))

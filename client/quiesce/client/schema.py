@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from quiesce.records import arguments
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     CreateProperty,
     Database,

@@ -23,7 +23,7 @@ from quiesce.records.changes import (
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency
-from quiesce.v1.change_pb2 import Change, DefinitionChange, LinkChange, WatchRequest, WatchResponse
+from quiesce.v1.changes_pb2 import Change, DefinitionChange, LinkChange, WatchRequest, WatchResponse
 
 # A watch fails if so many streams in a row end after their first answer.
 _MAX_FRUITLESS_STREAMS = 10

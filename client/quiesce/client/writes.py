@@ -40,7 +40,7 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, count_operations
 from quiesce.records import arguments
 from quiesce.rpc.method import Idempotency
-from quiesce.v1.record_pb2 import OpenSessionRequest, Operation, WriteRequest, WriteResponse
+from quiesce.v1.records_pb2 import OpenSessionRequest, Operation, WriteRequest, WriteResponse
 
 # The number of outcomes that the cluster keeps for each session.
 SESSION_WINDOW = 1024

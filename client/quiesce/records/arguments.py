@@ -17,7 +17,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT
 from quiesce.records.temporary_ids import is_allocated_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION, RID
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 
 # A number is a duration in seconds.
 Duration = float | timedelta

@@ -12,7 +12,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.limits import HISTORY_NAMES
 from quiesce.records.identifiers import StructuredId
 from quiesce.text import clock_ms
-from quiesce.v1 import change_pb2
+from quiesce.v1 import changes_pb2
 
 # The number of the position after all commands of a log entry.
 END_OF_ENTRY = (1 << 32) - 1
@@ -49,7 +49,7 @@ class ChangePosition(NamedTuple):
         raise InvalidRequest(detail=f"`{text}` is no log position, such as 1234 or 1234.5")
 
     @classmethod
-    def from_message(cls, message: change_pb2.ChangePosition) -> ChangePosition:
+    def from_message(cls, message: changes_pb2.ChangePosition) -> ChangePosition:
         """Return the position in a message."""
         return cls(message.index, message.number)
 
@@ -58,9 +58,9 @@ class ChangePosition(NamedTuple):
         """Return the position in the field `until` of a request; None if it is not set."""
         return cls.from_message(request.until) if request.HasField("until") else None
 
-    def to_message(self) -> change_pb2.ChangePosition:
+    def to_message(self) -> changes_pb2.ChangePosition:
         """Return the position as a message."""
-        return change_pb2.ChangePosition(index=self.log_index, number=self.number)
+        return changes_pb2.ChangePosition(index=self.log_index, number=self.number)
 
     @property
     def last_whole_index(self) -> int:
@@ -114,13 +114,13 @@ class WatchToken(StructuredId[tuple[str, ChangePosition]]):
         return self.parts[1]
 
     @classmethod
-    def from_message(cls, message: change_pb2.WatchToken) -> WatchToken:
+    def from_message(cls, message: changes_pb2.WatchToken) -> WatchToken:
         """Return the token in a message."""
         return cls(message.cluster_id, ChangePosition.from_message(message.position))
 
-    def to_message(self) -> change_pb2.WatchToken:
+    def to_message(self) -> changes_pb2.WatchToken:
         """Return the token as a message."""
-        return change_pb2.WatchToken(cluster_id=self.cluster_id, position=self.position.to_message())
+        return changes_pb2.WatchToken(cluster_id=self.cluster_id, position=self.position.to_message())
 
 
 def generate_statement_id() -> int:
@@ -166,7 +166,7 @@ def parse_statement_id(text: str) -> int:
     return int(text, 16)
 
 
-def describe_schema_change(schema: change_pb2.DefinitionChange) -> str:
+def describe_schema_change(schema: changes_pb2.DefinitionChange) -> str:
     """Return what a change of the schema has done, in words."""
     if schema.dropped or schema.created:
         return "drop database" if schema.dropped else "create database"
@@ -177,14 +177,14 @@ def describe_schema_change(schema: change_pb2.DefinitionChange) -> str:
     return "; ".join(schema.edits or drops) or "alter schema"
 
 
-def get_link_change(columns: change_pb2.ClusterChange, row: int) -> change_pb2.LinkChange:
+def get_link_change(columns: changes_pb2.ClusterChange, row: int) -> changes_pb2.LinkChange:
     """Return the link change of a row whose kind is LINK_CHANGE_KIND. Raises ValueError if it is missing."""
     if row >= len(columns.link_changes):
         raise ValueError(f"the link change of #{columns.cluster}:{columns.positions[row]} is missing")
     return columns.link_changes[row]
 
 
-def apply_link_change(body: bytearray, change: change_pb2.LinkChange) -> None:
+def apply_link_change(body: bytearray, change: changes_pb2.LinkChange) -> None:
     """Turn the previous body of a vertex into its new body.
 
     The body is edited in place, so that a long series of changes does not copy a large vertex for each link.
@@ -210,7 +210,7 @@ def apply_link_change(body: bytearray, change: change_pb2.LinkChange) -> None:
     body[start:end] = replacement
 
 
-def check_known_fields(changes: change_pb2.WatchResponse) -> None:
+def check_known_fields(changes: changes_pb2.WatchResponse) -> None:
     """Raise StandbyOutdated if changes have unknown fields. A standby that ignored them would differ silently."""
     size_bytes = changes.ByteSize()
     changes.DiscardUnknownFields()
@@ -220,7 +220,7 @@ def check_known_fields(changes: change_pb2.WatchResponse) -> None:
 
 def remove_secret(message: bytes) -> bytes:
     """Return an encoded `Change` without the hashes of a user's password and tokens."""
-    change = change_pb2.Change.FromString(message)
+    change = changes_pb2.Change.FromString(message)
     if not change.HasField("account"):
         return message
     change.account.ClearField("secret")

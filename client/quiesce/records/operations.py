@@ -12,10 +12,10 @@ from quiesce.records.encoding import encode_document, encode_key
 from quiesce.records.record import remove_assigned_keys
 from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import RID
-from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import Operation
 
-_DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
+_DOCUMENT = records_pb2.RECORD_KIND_DOCUMENT
 _END_HINT = 'a record id, a record, or a key such as `Key("Person.name", "Ada")`'
 
 
@@ -189,7 +189,7 @@ def create_blob(content: bytes, *, cluster: int, position: int | None = None) ->
     Example:
         >>> operation = quiesce.records.create_blob(b"GIF89a", cluster=3)
     """
-    kind = record_pb2.RECORD_KIND_BLOB
+    kind = records_pb2.RECORD_KIND_BLOB
     return arguments.build_operation("create", cluster=cluster, kind=kind, body=content, position=position)
 
 
@@ -284,9 +284,9 @@ def expect(rid: RID | str, *, version: int | None = None) -> Operation:
     """
     rid = arguments.check_record_id("rid", rid)
     record = arguments.build_message(
-        record_pb2.ExpectRecord, cluster=rid.cluster, position=rid.position, version=version
+        records_pb2.ExpectRecord, cluster=rid.cluster, position=rid.position, version=version
     )
-    return Operation(expect=record_pb2.Expect(record=record))
+    return Operation(expect=records_pb2.Expect(record=record))
 
 
 def expect_free_key(index_name: str, key: Sequence[Any]) -> Operation:
@@ -308,5 +308,5 @@ def expect_free_key(index_name: str, key: Sequence[Any]) -> Operation:
         >>> result = shop.write([expect_free_key("Person.name", ["Alan"]), delete(grace.rid)])
     """
     index_name = arguments.check_text("index_name", index_name, "the name of an index")
-    free_key = record_pb2.ExpectFreeKey(index_name=index_name, key=encode_key(arguments.check_index_key("key", key)))
-    return Operation(expect=record_pb2.Expect(free_key=free_key))
+    free_key = records_pb2.ExpectFreeKey(index_name=index_name, key=encode_key(arguments.check_index_key("key", key)))
+    return Operation(expect=records_pb2.Expect(free_key=free_key))

@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple, Protocol
 
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import Record
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import Record
 
 
 class PageSummary(NamedTuple):

@@ -11,7 +11,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.records.decoding import decode_document
 from quiesce.records.encoding import encode_document
 from quiesce.records.types import RID, Document, build_pydantic_hook
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 
 # The keys of a `Record` that the cluster assigns. They are not part of the body.
 _ASSIGNED_KEYS = ("@rid", "@version")
@@ -22,8 +22,8 @@ _BLOB_TYPE = "b"
 class RecordKind(IntEnum):
     """The kind of a record's body."""
 
-    DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
-    BLOB = record_pb2.RECORD_KIND_BLOB
+    DOCUMENT = records_pb2.RECORD_KIND_DOCUMENT
+    BLOB = records_pb2.RECORD_KIND_BLOB
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,7 +41,7 @@ class RawRecord(Mapping[str, Any]):
     _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
 
     @classmethod
-    def from_proto(cls, message: record_pb2.Record | RawRecord) -> RawRecord:
+    def from_proto(cls, message: records_pb2.Record | RawRecord) -> RawRecord:
         """Convert from the protocol message."""
         return cls(RID(message.cluster, message.position), message.version, RecordKind(message.kind), message.body)
 
@@ -151,7 +151,7 @@ class Record(Row):
         return record
 
     @classmethod
-    def from_proto(cls, message: record_pb2.Record) -> Self:
+    def from_proto(cls, message: records_pb2.Record) -> Self:
         """Convert from the protocol message. Raises InvalidDocument."""
         return cls.from_body(RID.from_proto(message), message.version, RecordKind(message.kind), message.body)
 

@@ -13,7 +13,7 @@ from zoneinfo import ZoneInfo
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, UnfitValue, UnknownClass
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 
 # The entry of Database.preserved with the name of the time zone, as a JSON string. Without it, the zone is UTC.
 TIME_ZONE_SECTION = "timeZone"

@@ -13,7 +13,7 @@ from typing import Any, Self, TypeGuard, overload
 
 from quiesce.errors import InvalidRequest
 from quiesce.records.identifiers import StructuredId
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 
 # Record clusters that OrientDB's engine fills by itself. Exports and imports skip their records.
 ENGINE_CLUSTERS = frozenset({"internal", "index", "manindex", "orids"})
@@ -84,13 +84,13 @@ class RID(StructuredId[tuple[int, int]]):
         return self.parts[1]
 
     @classmethod
-    def from_proto(cls, message: record_pb2.RecordId | record_pb2.Record) -> RID:
+    def from_proto(cls, message: records_pb2.RecordId | records_pb2.Record) -> RID:
         """Return the id in a protocol message."""
         return cls(message.cluster, message.position)
 
-    def to_proto(self) -> record_pb2.RecordId:
+    def to_proto(self) -> records_pb2.RecordId:
         """Convert to the protocol message."""
-        return record_pb2.RecordId(cluster=self.cluster, position=self.position)
+        return records_pb2.RecordId(cluster=self.cluster, position=self.position)
 
 
 def _build_rid_error(value: object) -> InvalidRequest:

@@ -1,39 +1,29 @@
 """The methods of all services, generated from proto/. Do not edit."""
 
 from quiesce.rpc.method import RpcMethod
-from quiesce.v1 import access_pb2
 from quiesce.v1 import audit_pb2
-from quiesce.v1 import backup_pb2
-from quiesce.v1 import change_pb2
-from quiesce.v1 import database_pb2
-from quiesce.v1 import drill_pb2
-from quiesce.v1 import health_pb2
+from quiesce.v1 import backup_job_pb2
+from quiesce.v1 import backups_pb2
+from quiesce.v1 import changes_pb2
+from quiesce.v1 import conditions_pb2
+from quiesce.v1 import databases_pb2
+from quiesce.v1 import drills_pb2
 from quiesce.v1 import history_pb2
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from quiesce.v1 import latency_pb2
 from quiesce.v1 import node_pb2
-from quiesce.v1 import orientdb_pb2
-from quiesce.v1 import policy_pb2
+from quiesce.v1 import orientdb_files_pb2
+from quiesce.v1 import policies_pb2
 from quiesce.v1 import query_pb2
-from quiesce.v1 import record_pb2
-from quiesce.v1 import recovery_pb2
+from quiesce.v1 import records_pb2
+from quiesce.v1 import recoveries_pb2
+from quiesce.v1 import recovery_job_pb2
 from quiesce.v1 import retention_pb2
-from quiesce.v1 import snapshot_pb2
 from quiesce.v1 import snapshot_records_pb2
+from quiesce.v1 import snapshots_pb2
 from quiesce.v1 import standby_pb2
+from quiesce.v1 import users_pb2
 from quiesce.v1 import verify_pb2
-
-
-class Users:
-    LogIn = RpcMethod("Users.LogIn", access_pb2.LogInRequest, access_pb2.Token)
-    WhoAmI = RpcMethod("Users.WhoAmI", access_pb2.WhoAmIRequest, access_pb2.User)
-    Create = RpcMethod("Users.Create", access_pb2.CreateUserRequest, access_pb2.User)
-    Update = RpcMethod("Users.Update", access_pb2.UpdateUserRequest, access_pb2.User)
-    SetPassword = RpcMethod("Users.SetPassword", access_pb2.SetPasswordRequest, access_pb2.User)
-    Delete = RpcMethod("Users.Delete", access_pb2.DeleteUserRequest, access_pb2.DeleteUserResponse)
-    List = RpcMethod("Users.List", access_pb2.ListUsersRequest, access_pb2.ListUsersResponse)
-    CreateToken = RpcMethod("Users.CreateToken", access_pb2.CreateTokenRequest, access_pb2.Token)
-    RevokeTokens = RpcMethod("Users.RevokeTokens", access_pb2.RevokeTokensRequest, access_pb2.RevokeTokensResponse)
 
 
 class Audit:
@@ -42,27 +32,27 @@ class Audit:
 
 
 class Databases:
-    Create = RpcMethod("Databases.Create", database_pb2.CreateDatabaseRequest, database_pb2.Database)
-    Drop = RpcMethod("Databases.Drop", database_pb2.DropDatabaseRequest, database_pb2.DropDatabaseResponse)
-    List = RpcMethod("Databases.List", database_pb2.ListDatabasesRequest, database_pb2.ListDatabasesResponse)
-    Get = RpcMethod("Databases.Get", database_pb2.GetDatabaseRequest, database_pb2.Database)
-    AlterSchema = RpcMethod("Databases.AlterSchema", database_pb2.AlterSchemaRequest, database_pb2.Database)
-    Publish = RpcMethod("Databases.Publish", database_pb2.PublishDatabaseRequest, database_pb2.Database)
-    SetKeyOwners = RpcMethod("Databases.SetKeyOwners", database_pb2.SetKeyOwnersRequest, database_pb2.SetKeyOwnersResponse)
-    PublishRecovered = RpcMethod("Databases.PublishRecovered", database_pb2.PublishRecoveredRequest, database_pb2.PublishRecoveredResponse)
+    Create = RpcMethod("Databases.Create", databases_pb2.CreateDatabaseRequest, databases_pb2.Database)
+    Drop = RpcMethod("Databases.Drop", databases_pb2.DropDatabaseRequest, databases_pb2.DropDatabaseResponse)
+    List = RpcMethod("Databases.List", databases_pb2.ListDatabasesRequest, databases_pb2.ListDatabasesResponse)
+    Get = RpcMethod("Databases.Get", databases_pb2.GetDatabaseRequest, databases_pb2.Database)
+    AlterSchema = RpcMethod("Databases.AlterSchema", databases_pb2.AlterSchemaRequest, databases_pb2.Database)
+    Publish = RpcMethod("Databases.Publish", databases_pb2.PublishDatabaseRequest, databases_pb2.Database)
+    SetKeyOwners = RpcMethod("Databases.SetKeyOwners", databases_pb2.SetKeyOwnersRequest, databases_pb2.SetKeyOwnersResponse)
+    PublishRecovered = RpcMethod("Databases.PublishRecovered", databases_pb2.PublishRecoveredRequest, databases_pb2.PublishRecoveredResponse)
 
 
 class Changes:
-    Watch = RpcMethod("Changes.Watch", change_pb2.WatchRequest, change_pb2.WatchResponse)
-    WatchAll = RpcMethod("Changes.WatchAll", change_pb2.WatchRequest, change_pb2.WatchResponse)
-    ConfirmChanges = RpcMethod("Changes.ConfirmChanges", change_pb2.ConfirmChangesRequest, change_pb2.ConfirmChangesResponse)
-    GetChangeLog = RpcMethod("Changes.GetChangeLog", change_pb2.GetChangeLogRequest, change_pb2.GetChangeLogResponse)
-    GetDocumentsDigest = RpcMethod("Changes.GetDocumentsDigest", change_pb2.GetDocumentsDigestRequest, change_pb2.GetDocumentsDigestResponse)
-    SetChangeLog = RpcMethod("Changes.SetChangeLog", change_pb2.SetChangeLogRequest, change_pb2.ChangeLogStatus)
-    ReportArchived = RpcMethod("Changes.ReportArchived", change_pb2.ReportArchivedRequest, change_pb2.ChangeLogStatus)
-    GetReplication = RpcMethod("Changes.GetReplication", change_pb2.GetReplicationRequest, change_pb2.Replication)
-    ApplyChanges = RpcMethod("Changes.ApplyChanges", change_pb2.ApplyChangesRequest, change_pb2.Replication)
-    ChangeRole = RpcMethod("Changes.ChangeRole", change_pb2.ChangeRoleRequest, change_pb2.Replication)
+    Watch = RpcMethod("Changes.Watch", changes_pb2.WatchRequest, changes_pb2.WatchResponse)
+    WatchAll = RpcMethod("Changes.WatchAll", changes_pb2.WatchRequest, changes_pb2.WatchResponse)
+    ConfirmChanges = RpcMethod("Changes.ConfirmChanges", changes_pb2.ConfirmChangesRequest, changes_pb2.ConfirmChangesResponse)
+    GetChangeLog = RpcMethod("Changes.GetChangeLog", changes_pb2.GetChangeLogRequest, changes_pb2.GetChangeLogResponse)
+    GetDocumentsDigest = RpcMethod("Changes.GetDocumentsDigest", changes_pb2.GetDocumentsDigestRequest, changes_pb2.GetDocumentsDigestResponse)
+    SetChangeLog = RpcMethod("Changes.SetChangeLog", changes_pb2.SetChangeLogRequest, changes_pb2.ChangeLogStatus)
+    ReportArchived = RpcMethod("Changes.ReportArchived", changes_pb2.ReportArchivedRequest, changes_pb2.ChangeLogStatus)
+    GetReplication = RpcMethod("Changes.GetReplication", changes_pb2.GetReplicationRequest, changes_pb2.Replication)
+    ApplyChanges = RpcMethod("Changes.ApplyChanges", changes_pb2.ApplyChangesRequest, changes_pb2.Replication)
+    ChangeRole = RpcMethod("Changes.ChangeRole", changes_pb2.ChangeRoleRequest, changes_pb2.Replication)
 
 
 class Node:
@@ -92,6 +82,30 @@ class Node:
     Restore = RpcMethod("Node.Restore", node_pb2.RestoreNodeRequest, node_pb2.RestoreProgress)
 
 
+class Records:
+    Get = RpcMethod("Records.Get", records_pb2.GetRequest, records_pb2.GetResponse)
+    Write = RpcMethod("Records.Write", records_pb2.WriteRequest, records_pb2.WriteResponse)
+    OpenSession = RpcMethod("Records.OpenSession", records_pb2.OpenSessionRequest, records_pb2.OpenSessionResponse)
+    Scan = RpcMethod("Records.Scan", records_pb2.ScanRequest, records_pb2.ScanResponse)
+    Lookup = RpcMethod("Records.Lookup", records_pb2.LookupRequest, records_pb2.LookupResponse)
+    Combine = RpcMethod("Records.Combine", records_pb2.CombineRequest, records_pb2.CombineResponse)
+    ScanIndex = RpcMethod("Records.ScanIndex", records_pb2.ScanIndexRequest, records_pb2.ScanIndexResponse)
+    ReadRanges = RpcMethod("Records.ReadRanges", records_pb2.ReadRangesRequest, records_pb2.ReadRangesResponse)
+    OpenView = RpcMethod("Records.OpenView", records_pb2.OpenViewRequest, records_pb2.OpenViewResponse)
+
+
+class Jobs:
+    Watch = RpcMethod("Jobs.Watch", jobs_pb2.JobRequest, jobs_pb2.JobProgress)
+    Cancel = RpcMethod("Jobs.Cancel", jobs_pb2.JobRequest, jobs_pb2.Job)
+    Get = RpcMethod("Jobs.Get", jobs_pb2.JobRequest, jobs_pb2.Job)
+    List = RpcMethod("Jobs.List", jobs_pb2.ListJobsRequest, jobs_pb2.ListJobsResponse)
+
+
+class Backups:
+    Create = RpcMethod("Backups.Create", backup_job_pb2.CreateBackupRequest, jobs_pb2.JobProgress)
+    Preview = RpcMethod("Backups.Preview", backups_pb2.PreviewBackupRequest, backups_pb2.BackupPreview)
+
+
 class Retention:
     Plan = RpcMethod("Retention.Plan", retention_pb2.PlanRetentionRequest, retention_pb2.PlanRetentionResponse)
     Apply = RpcMethod("Retention.Apply", retention_pb2.ApplyRetentionRequest, retention_pb2.ApplyRetentionResponse)
@@ -99,78 +113,66 @@ class Retention:
 
 
 class Snapshots:
-    List = RpcMethod("Snapshots.List", snapshot_pb2.ListSnapshotsRequest, snapshot_pb2.ListSnapshotsResponse)
-    Get = RpcMethod("Snapshots.Get", snapshot_pb2.GetSnapshotRequest, snapshot_pb2.SnapshotDetails)
-    Verify = RpcMethod("Snapshots.Verify", snapshot_pb2.VerifySnapshotRequest, snapshot_pb2.VerifyProgress)
-    Restore = RpcMethod("Snapshots.Restore", snapshot_pb2.RestoreSnapshotRequest, node_pb2.RestoreProgress)
-    PlanRestore = RpcMethod("Snapshots.PlanRestore", snapshot_pb2.RestoreSnapshotRequest, node_pb2.RestorePlan)
-    AcceptLoss = RpcMethod("Snapshots.AcceptLoss", snapshot_pb2.AcceptLossRequest, snapshot_pb2.OtherSnapshots)
-    HandOver = RpcMethod("Snapshots.HandOver", snapshot_pb2.HandOverSnapshotsRequest, snapshot_pb2.OtherSnapshots)
-    Delete = RpcMethod("Snapshots.Delete", snapshot_pb2.DeleteSnapshotRequest, snapshot_pb2.DeleteSnapshotResponse)
-    Pin = RpcMethod("Snapshots.Pin", snapshot_pb2.PinSnapshotRequest, snapshot_pb2.PinSnapshotResponse)
-    Unpin = RpcMethod("Snapshots.Unpin", snapshot_pb2.UnpinSnapshotRequest, snapshot_pb2.UnpinSnapshotResponse)
-    Explain = RpcMethod("Snapshots.Explain", snapshot_pb2.ExplainSnapshotRequest, snapshot_pb2.SnapshotExplanation)
-    ListRepositories = RpcMethod("Snapshots.ListRepositories", snapshot_pb2.ListRepositoriesRequest, snapshot_pb2.ListRepositoriesResponse)
-    AcceptRepository = RpcMethod("Snapshots.AcceptRepository", snapshot_pb2.AcceptRepositoryRequest, snapshot_pb2.RepositoryStatus)
+    List = RpcMethod("Snapshots.List", snapshots_pb2.ListSnapshotsRequest, snapshots_pb2.ListSnapshotsResponse)
+    Get = RpcMethod("Snapshots.Get", snapshots_pb2.GetSnapshotRequest, snapshots_pb2.SnapshotDetails)
+    Verify = RpcMethod("Snapshots.Verify", snapshots_pb2.VerifySnapshotRequest, snapshots_pb2.VerifyProgress)
+    Restore = RpcMethod("Snapshots.Restore", snapshots_pb2.RestoreSnapshotRequest, node_pb2.RestoreProgress)
+    PlanRestore = RpcMethod("Snapshots.PlanRestore", snapshots_pb2.RestoreSnapshotRequest, node_pb2.RestorePlan)
+    AcceptLoss = RpcMethod("Snapshots.AcceptLoss", snapshots_pb2.AcceptLossRequest, snapshots_pb2.OtherSnapshots)
+    HandOver = RpcMethod("Snapshots.HandOver", snapshots_pb2.HandOverSnapshotsRequest, snapshots_pb2.OtherSnapshots)
+    Delete = RpcMethod("Snapshots.Delete", snapshots_pb2.DeleteSnapshotRequest, snapshots_pb2.DeleteSnapshotResponse)
+    Pin = RpcMethod("Snapshots.Pin", snapshots_pb2.PinSnapshotRequest, snapshots_pb2.PinSnapshotResponse)
+    Unpin = RpcMethod("Snapshots.Unpin", snapshots_pb2.UnpinSnapshotRequest, snapshots_pb2.UnpinSnapshotResponse)
+    Explain = RpcMethod("Snapshots.Explain", snapshots_pb2.ExplainSnapshotRequest, snapshots_pb2.SnapshotExplanation)
+    ListRepositories = RpcMethod("Snapshots.ListRepositories", snapshots_pb2.ListRepositoriesRequest, snapshots_pb2.ListRepositoriesResponse)
+    AcceptRepository = RpcMethod("Snapshots.AcceptRepository", snapshots_pb2.AcceptRepositoryRequest, snapshots_pb2.RepositoryStatus)
 
 
 class Conditions:
-    GetHealth = RpcMethod("Conditions.GetHealth", health_pb2.GetHealthRequest, health_pb2.HealthReport)
-
-
-class Records:
-    Get = RpcMethod("Records.Get", record_pb2.GetRequest, record_pb2.GetResponse)
-    Write = RpcMethod("Records.Write", record_pb2.WriteRequest, record_pb2.WriteResponse)
-    OpenSession = RpcMethod("Records.OpenSession", record_pb2.OpenSessionRequest, record_pb2.OpenSessionResponse)
-    Scan = RpcMethod("Records.Scan", record_pb2.ScanRequest, record_pb2.ScanResponse)
-    Lookup = RpcMethod("Records.Lookup", record_pb2.LookupRequest, record_pb2.LookupResponse)
-    Combine = RpcMethod("Records.Combine", record_pb2.CombineRequest, record_pb2.CombineResponse)
-    ScanIndex = RpcMethod("Records.ScanIndex", record_pb2.ScanIndexRequest, record_pb2.ScanIndexResponse)
-    ReadRanges = RpcMethod("Records.ReadRanges", record_pb2.ReadRangesRequest, record_pb2.ReadRangesResponse)
-    OpenView = RpcMethod("Records.OpenView", record_pb2.OpenViewRequest, record_pb2.OpenViewResponse)
-
-
-class Jobs:
-    Watch = RpcMethod("Jobs.Watch", job_pb2.JobRequest, job_pb2.JobProgress)
-    Cancel = RpcMethod("Jobs.Cancel", job_pb2.JobRequest, job_pb2.Job)
-    Get = RpcMethod("Jobs.Get", job_pb2.JobRequest, job_pb2.Job)
-    List = RpcMethod("Jobs.List", job_pb2.ListJobsRequest, job_pb2.ListJobsResponse)
-
-
-class Backups:
-    Create = RpcMethod("Backups.Create", backup_pb2.CreateBackupRequest, job_pb2.JobProgress)
-    Preview = RpcMethod("Backups.Preview", backup_pb2.PreviewBackupRequest, backup_pb2.BackupPreview)
-
-
-class Recoveries:
-    Run = RpcMethod("Recoveries.Run", recovery_pb2.RecoverRequest, job_pb2.JobProgress)
-    Upload = RpcMethod("Recoveries.Upload", recovery_pb2.UploadRequest, recovery_pb2.UploadResponse)
+    GetHealth = RpcMethod("Conditions.GetHealth", conditions_pb2.GetHealthRequest, conditions_pb2.HealthReport)
 
 
 class Drills:
-    Run = RpcMethod("Drills.Run", drill_pb2.RunDrillRequest, job_pb2.JobProgress)
+    Run = RpcMethod("Drills.Run", drills_pb2.RunDrillRequest, jobs_pb2.JobProgress)
 
 
 class OrientDbFiles:
-    Import = RpcMethod("OrientDbFiles.Import", orientdb_pb2.ImportRequest, orientdb_pb2.ImportResponse)
-    Export = RpcMethod("OrientDbFiles.Export", orientdb_pb2.ExportRequest, orientdb_pb2.ExportResponse)
+    Import = RpcMethod("OrientDbFiles.Import", orientdb_files_pb2.ImportRequest, orientdb_files_pb2.ImportResponse)
+    Export = RpcMethod("OrientDbFiles.Export", orientdb_files_pb2.ExportRequest, orientdb_files_pb2.ExportResponse)
+
+
+class Users:
+    LogIn = RpcMethod("Users.LogIn", users_pb2.LogInRequest, users_pb2.Token)
+    WhoAmI = RpcMethod("Users.WhoAmI", users_pb2.WhoAmIRequest, users_pb2.User)
+    Create = RpcMethod("Users.Create", users_pb2.CreateUserRequest, users_pb2.User)
+    Update = RpcMethod("Users.Update", users_pb2.UpdateUserRequest, users_pb2.User)
+    SetPassword = RpcMethod("Users.SetPassword", users_pb2.SetPasswordRequest, users_pb2.User)
+    Delete = RpcMethod("Users.Delete", users_pb2.DeleteUserRequest, users_pb2.DeleteUserResponse)
+    List = RpcMethod("Users.List", users_pb2.ListUsersRequest, users_pb2.ListUsersResponse)
+    CreateToken = RpcMethod("Users.CreateToken", users_pb2.CreateTokenRequest, users_pb2.Token)
+    RevokeTokens = RpcMethod("Users.RevokeTokens", users_pb2.RevokeTokensRequest, users_pb2.RevokeTokensResponse)
 
 
 class Policies:
-    Create = RpcMethod("Policies.Create", policy_pb2.CreatePolicyRequest, policy_pb2.Policy)
-    Update = RpcMethod("Policies.Update", policy_pb2.UpdatePolicyRequest, policy_pb2.Policy)
-    List = RpcMethod("Policies.List", policy_pb2.ListPoliciesRequest, policy_pb2.ListPoliciesResponse)
-    Get = RpcMethod("Policies.Get", policy_pb2.GetPolicyRequest, policy_pb2.Policy)
-    Pause = RpcMethod("Policies.Pause", policy_pb2.PausePolicyRequest, policy_pb2.Policy)
-    Resume = RpcMethod("Policies.Resume", policy_pb2.ResumePolicyRequest, policy_pb2.Policy)
-    Run = RpcMethod("Policies.Run", policy_pb2.RunPolicyRequest, policy_pb2.Policy)
-    Delete = RpcMethod("Policies.Delete", policy_pb2.DeletePolicyRequest, policy_pb2.DeletePolicyResponse)
-    ListNextRuns = RpcMethod("Policies.ListNextRuns", policy_pb2.ListNextRunsRequest, policy_pb2.ListNextRunsResponse)
+    Create = RpcMethod("Policies.Create", policies_pb2.CreatePolicyRequest, policies_pb2.Policy)
+    Update = RpcMethod("Policies.Update", policies_pb2.UpdatePolicyRequest, policies_pb2.Policy)
+    List = RpcMethod("Policies.List", policies_pb2.ListPoliciesRequest, policies_pb2.ListPoliciesResponse)
+    Get = RpcMethod("Policies.Get", policies_pb2.GetPolicyRequest, policies_pb2.Policy)
+    Pause = RpcMethod("Policies.Pause", policies_pb2.PausePolicyRequest, policies_pb2.Policy)
+    Resume = RpcMethod("Policies.Resume", policies_pb2.ResumePolicyRequest, policies_pb2.Policy)
+    Run = RpcMethod("Policies.Run", policies_pb2.RunPolicyRequest, policies_pb2.Policy)
+    Delete = RpcMethod("Policies.Delete", policies_pb2.DeletePolicyRequest, policies_pb2.DeletePolicyResponse)
+    ListNextRuns = RpcMethod("Policies.ListNextRuns", policies_pb2.ListNextRunsRequest, policies_pb2.ListNextRunsResponse)
 
 
 class Query:
     Select = RpcMethod("Query.Select", query_pb2.SelectRequest, query_pb2.SelectResponse)
     Command = RpcMethod("Query.Command", query_pb2.CommandRequest, query_pb2.CommandResponse)
+
+
+class Recoveries:
+    Run = RpcMethod("Recoveries.Run", recovery_job_pb2.RecoverRequest, jobs_pb2.JobProgress)
+    Upload = RpcMethod("Recoveries.Upload", recoveries_pb2.UploadRequest, recoveries_pb2.UploadResponse)
 
 
 class SnapshotRecords:
@@ -187,5 +189,5 @@ class SnapshotRecords:
 class Standby:
     Expect = RpcMethod("Standby.Expect", standby_pb2.ExpectStandbysRequest, standby_pb2.ExpectStandbysResponse)
     Demote = RpcMethod("Standby.Demote", standby_pb2.DemoteRequest, standby_pb2.DemoteResponse)
-    CancelDemotion = RpcMethod("Standby.CancelDemotion", standby_pb2.CancelDemotionRequest, change_pb2.Replication)
+    CancelDemotion = RpcMethod("Standby.CancelDemotion", standby_pb2.CancelDemotionRequest, changes_pb2.Replication)
     Promote = RpcMethod("Standby.Promote", standby_pb2.PromoteRequest, standby_pb2.PromoteResponse)

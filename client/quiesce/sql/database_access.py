@@ -19,8 +19,8 @@ from quiesce.records import RID, Long, RawRecord
 from quiesce.records.encoding import EPOCH, MILLISECOND
 from quiesce.records.schema import Schema
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.v1.database_pb2 import Database, IndexField, SchemaChange
-from quiesce.v1.record_pb2 import Operation, Record
+from quiesce.v1.databases_pb2 import Database, IndexField, SchemaChange
+from quiesce.v1.records_pb2 import Operation, Record
 
 # The key of an entry whose place in the order is unknown, because a transaction has changed its record.
 UNORDERED_KEY = b""

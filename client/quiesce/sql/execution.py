@@ -30,7 +30,7 @@ from quiesce.sql.syntax import (
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.sql.writes.changes import StatementProgress, WriteExecutor
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 
 WriteStatement: TypeAlias = RecordStatement | SchemaStatement
 # Number of attempts if nodes fail before the statement has delivered a row or changed a record.

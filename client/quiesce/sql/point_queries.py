@@ -22,8 +22,8 @@ from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession, ScriptStep
 from quiesce.sql.variables import walk_syntax_tree
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
+from quiesce.v1.records_pb2 import Operation
 
 
 def query_point_database(database: PointDatabase, statement: object) -> Generator[SqlRow]:

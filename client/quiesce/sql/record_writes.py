@@ -11,7 +11,7 @@ from quiesce.errors import StaleVersion, UnfitValue, UnknownRecord
 from quiesce.records import RID, Document, create, delete, encode_document, update
 from quiesce.records.temporary_ids import find_temporary_links, is_allocated_id
 from quiesce.sql.rows import RecordRow
-from quiesce.v1.record_pb2 import Operation, Unlink
+from quiesce.v1.records_pb2 import Operation, Unlink
 
 # The errors of a write if another writer has changed or deleted one of its records.
 CONFLICTS = (StaleVersion, UnknownRecord)

@@ -12,8 +12,8 @@ from typing import TypeAlias
 from quiesce.errors import InvalidSchemaChange, StatementNotSupported, UnfitValue
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce.v1 import database_pb2
-from quiesce.v1.database_pb2 import (
+from quiesce.v1 import databases_pb2
+from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     IndexDefinition,
     IndexField,
@@ -226,7 +226,7 @@ def _plan_drop_class(statement: DropClass, schema: Schema) -> list[SchemaChange]
     return [SchemaChange(drop_class=definition.name)]
 
 
-def _plan_alter_class(statement: AlterClass, schema: Schema) -> database_pb2.AlterClass:
+def _plan_alter_class(statement: AlterClass, schema: Schema) -> databases_pb2.AlterClass:
     definition = ClassDefinition()
     definition.CopyFrom(schema.get_class(statement.name))
     value = statement.value
@@ -254,7 +254,7 @@ def _plan_alter_class(statement: AlterClass, schema: Schema) -> database_pb2.Alt
         case other:
             hint = ": records name their class, so each would have to be written again" if other == "NAME" else ""
             raise StatementNotSupported(what=f"ALTER CLASS {other}", instead=hint)
-    return database_pb2.AlterClass(definition=definition)
+    return databases_pb2.AlterClass(definition=definition)
 
 
 def _set_super_classes(definition: ClassDefinition, value: str | None, schema: Schema) -> None:
@@ -296,7 +296,7 @@ def _plan_create_property(statement: CreateProperty, schema: Schema) -> list[Sch
         _set_linked_class_or_type(declared, statement.linked, schema)
     for attribute, value in statement.attributes:
         _set_property_attribute(declared, attribute, value, schema)
-    change = database_pb2.CreateProperty(class_name=definition.name, property=declared)
+    change = databases_pb2.CreateProperty(class_name=definition.name, property=declared)
     return [SchemaChange(create_property=change)]
 
 
@@ -316,7 +316,7 @@ def _plan_alter_property(statement: AlterProperty, schema: Schema) -> list[Schem
     declared = PropertyDefinition()
     declared.CopyFrom(existing)
     _set_property_attribute(declared, statement.attribute, statement.value, schema)
-    change = database_pb2.AlterProperty(class_name=definition.name, property=declared)
+    change = databases_pb2.AlterProperty(class_name=definition.name, property=declared)
     return [SchemaChange(alter_property=change)]
 
 
@@ -375,7 +375,7 @@ def _plan_drop_property(statement: DropProperty, schema: Schema) -> list[SchemaC
             if index.class_name == definition.name
             and any(index_field.name == statement.name for index_field in index.fields)
         ]
-    drop = database_pb2.DropProperty(class_name=definition.name, name=statement.name)
+    drop = databases_pb2.DropProperty(class_name=definition.name, name=statement.name)
     return [*changes, SchemaChange(drop_property=drop)]
 
 
@@ -385,7 +385,7 @@ def _plan_drop_property(statement: DropProperty, schema: Schema) -> list[SchemaC
 def _plan_alter_cluster(statement: AlterCluster, schema: Schema) -> SchemaChange:
     if statement.attribute != "NAME" or not statement.value:
         raise StatementNotSupported(what=f"ALTER CLUSTER {statement.attribute}", instead="")
-    change = database_pb2.AlterRecordCluster(name=schema.get_cluster(statement.name).name, new_name=statement.value)
+    change = databases_pb2.AlterRecordCluster(name=schema.get_cluster(statement.name).name, new_name=statement.value)
     return SchemaChange(alter_cluster=change)
 
 

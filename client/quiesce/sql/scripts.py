@@ -76,8 +76,8 @@ from quiesce.sql.writes.changes import StatementProgress
 from quiesce.sql.writes.operations import OperationPlan
 from quiesce.sql.writes.upserts import KeyConflicts
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import Operation
 
 # A statement, or a function that reads the database and returns the statement to run.
 ScriptStep: TypeAlias = Statement | Callable[[DatabaseAccess], Statement]

@@ -23,8 +23,8 @@ from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseV
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow
 from quiesce.sql.writes.staging import ANY_KEY, StagedRecord, WriteStager, decode_exact_json
-from quiesce.v1.database_pb2 import Database, IndexDefinition, SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.databases_pb2 import Database, IndexDefinition, SchemaChange
+from quiesce.v1.records_pb2 import Operation
 
 
 class _StagedIndex:

@@ -23,10 +23,9 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
-from google.protobuf import field_mask_pb2 as google_dot_protobuf_dot_field__mask__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/access.proto\x12\nquiesce.v1\x1a google/protobuf/descriptor.proto\x1a google/protobuf/field_mask.proto\"\x93\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1f\n\x05roles\x18\x02 \x03(\x0e\x32\x10.quiesce.v1.Role\x12\x11\n\tdatabases\x18\x03 \x03(\t\x12\x0e\n\x06locked\x18\x04 \x01(\x08\x12\x12\n\ncreated_ms\x18\x05 \x01(\x04\x12%\n\x06tokens\x18\x06 \x03(\x0b\x32\x15.quiesce.v1.TokenInfo\"T\n\tTokenInfo\x12\n\n\x02id\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x12\n\ncreated_ms\x18\x03 \x01(\x04\x12\x12\n\nexpires_ms\x18\x04 \x01(\x04\";\n\x05Token\x12\r\n\x05token\x18\x01 \x01(\t\x12#\n\x04info\x18\x02 \x01(\x0b\x32\x15.quiesce.v1.TokenInfo\".\n\x0cLogInRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\"2\n\rWhoAmIRequest\x12\r\n\x05token\x18\x01 \x01(\t\x12\x12\n\tconfirmed\x18\xa2\x02 \x01(\x08\"g\n\x11\x43reateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x1f\n\x05roles\x18\x03 \x03(\x0e\x32\x10.quiesce.v1.Role\x12\x11\n\tdatabases\x18\x04 \x03(\t\"m\n\x11UpdateUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x1e\n\x04user\x18\x02 \x01(\x0b\x32\x10.quiesce.v1.User\x12*\n\x06\x66ields\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.FieldMask\"J\n\x12SetPasswordRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08password\x18\x02 \x01(\t\x12\x14\n\x0cold_password\x18\x03 \x01(\t\"!\n\x11\x44\x65leteUserRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\"\x14\n\x12\x44\x65leteUserResponse\"B\n\x10ListUsersRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\x12\x12\n\npage_token\x18\x02 \x01(\t\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quiesce.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"G\n\x12\x43reateTokenRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\x13\n\x0b\x64\x65scription\x18\x02 \x01(\t\x12\x0e\n\x06ttl_ms\x18\x03 \x01(\x04\"/\n\x13RevokeTokensRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\"\x16\n\x14RevokeTokensResponse*\xc7\x02\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x10\n\x0cRIGHT_PUBLIC\x10\x01\x12\x11\n\rRIGHT_CONNECT\x10\x02\x12\x0e\n\nRIGHT_READ\x10\x03\x12\x0f\n\x0bRIGHT_WRITE\x10\x04\x12\x10\n\x0cRIGHT_SCHEMA\x10\x05\x12\x11\n\rRIGHT_MONITOR\x10\x06\x12\x10\n\x0cRIGHT_BACKUP\x10\x07\x12\x11\n\rRIGHT_RESTORE\x10\x08\x12\x13\n\x0fRIGHT_RETENTION\x10\t\x12\x0f\n\x0bRIGHT_PURGE\x10\n\x12\x11\n\rRIGHT_MEMBERS\x10\x0b\x12\x0f\n\x0bRIGHT_USERS\x10\x0c\x12\x14\n\x10RIGHT_COORDINATE\x10\r\x12\x0f\n\x0bRIGHT_AUDIT\x10\x0e\x12\x14\n\x10RIGHT_PROTECTION\x10\x0f\x12\x10\n\x0cRIGHT_CANCEL\x10\x10*\x88\x01\n\tAuditRule\x12\x1a\n\x16\x41UDIT_RULE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41UDIT_RULE_NEVER\x10\x01\x12\x18\n\x14\x41UDIT_RULE_EACH_CALL\x10\x02\x12\x18\n\x14\x41UDIT_RULE_BULK_READ\x10\x03\x12\x15\n\x11\x41UDIT_RULE_EXPORT\x10\x04*\x8f\x01\n\x0bStandbyRule\x12\x1c\n\x18STANDBY_RULE_UNSPECIFIED\x10\x00\x12\x16\n\x12STANDBY_RULE_ALLOW\x10\x01\x12\x17\n\x13STANDBY_RULE_REFUSE\x10\x02\x12\x16\n\x12STANDBY_RULE_USERS\x10\x03\x12\x19\n\x15STANDBY_RULE_POLICIES\x10\x04*\xbb\x01\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bROLE_READER\x10\x01\x12\x0f\n\x0bROLE_WRITER\x10\x02\x12\x12\n\x0eROLE_DEVELOPER\x10\x03\x12\x10\n\x0cROLE_MONITOR\x10\x04\x12\x0f\n\x0bROLE_BACKUP\x10\x05\x12\x11\n\rROLE_OPERATOR\x10\x06\x12\x0e\n\nROLE_ADMIN\x10\x07\x12\x0f\n\x0bROLE_PURGER\x10\x08\x12\x10\n\x0cROLE_AUDITOR\x10\t2\xbb\x05\n\x05Users\x12\x45\n\x05LogIn\x12\x18.quiesce.v1.LogInRequest\x1a\x11.quiesce.v1.Token\"\x0f\x90\x02\x02\xc8\xa5\x19\x01\xd0\xa5\x19\x02\xe0\xa5\x19\x01\x12>\n\x06WhoAmI\x12\x19.quiesce.v1.WhoAmIRequest\x1a\x10.quiesce.v1.User\"\x07\x90\x02\x01\xc8\xa5\x19\x02\x12\x43\n\x06\x43reate\x12\x1d.quiesce.v1.CreateUserRequest\x1a\x10.quiesce.v1.User\"\x08\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12\x46\n\x06Update\x12\x1d.quiesce.v1.UpdateUserRequest\x1a\x10.quiesce.v1.User\"\x0b\x90\x02\x02\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12M\n\x0bSetPassword\x12\x1e.quiesce.v1.SetPasswordRequest\x1a\x10.quiesce.v1.User\"\x0c\xc8\xa5\x19\x02\xd0\xa5\x19\x02\xe0\xa5\x19\x03\x12Q\n\x06\x44\x65lete\x12\x1d.quiesce.v1.DeleteUserRequest\x1a\x1e.quiesce.v1.DeleteUserResponse\"\x08\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12L\n\x04List\x12\x1c.quiesce.v1.ListUsersRequest\x1a\x1d.quiesce.v1.ListUsersResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x0c\x12M\n\x0b\x43reateToken\x12\x1e.quiesce.v1.CreateTokenRequest\x1a\x11.quiesce.v1.Token\"\x0b\x90\x02\x02\xc8\xa5\x19\x0c\xe0\xa5\x19\x03\x12_\n\x0cRevokeTokens\x12\x1f.quiesce.v1.RevokeTokensRequest\x1a .quiesce.v1.RevokeTokensResponse\"\x0c\xc8\xa5\x19\x02\xd0\xa5\x19\x02\xe0\xa5\x19\x03:B\n\x05right\x12\x1e.google.protobuf.MethodOptions\x18\xd9\x94\x03 \x01(\x0e\x32\x11.quiesce.v1.Right:K\n\naudit_rule\x12\x1e.google.protobuf.MethodOptions\x18\xda\x94\x03 \x01(\x0e\x32\x15.quiesce.v1.AuditRule:9\n\x0frepairs_cluster\x12\x1e.google.protobuf.MethodOptions\x18\xdb\x94\x03 \x01(\x08:O\n\x0cstandby_rule\x12\x1e.google.protobuf.MethodOptions\x18\xdc\x94\x03 \x01(\x0e\x32\x17.quiesce.v1.StandbyRuleB1\n\nquiesce.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/access.proto\x12\nquiesce.v1\x1a google/protobuf/descriptor.proto*\xc7\x02\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x10\n\x0cRIGHT_PUBLIC\x10\x01\x12\x11\n\rRIGHT_CONNECT\x10\x02\x12\x0e\n\nRIGHT_READ\x10\x03\x12\x0f\n\x0bRIGHT_WRITE\x10\x04\x12\x10\n\x0cRIGHT_SCHEMA\x10\x05\x12\x11\n\rRIGHT_MONITOR\x10\x06\x12\x10\n\x0cRIGHT_BACKUP\x10\x07\x12\x11\n\rRIGHT_RESTORE\x10\x08\x12\x13\n\x0fRIGHT_RETENTION\x10\t\x12\x0f\n\x0bRIGHT_PURGE\x10\n\x12\x11\n\rRIGHT_MEMBERS\x10\x0b\x12\x0f\n\x0bRIGHT_USERS\x10\x0c\x12\x14\n\x10RIGHT_COORDINATE\x10\r\x12\x0f\n\x0bRIGHT_AUDIT\x10\x0e\x12\x14\n\x10RIGHT_PROTECTION\x10\x0f\x12\x10\n\x0cRIGHT_CANCEL\x10\x10*\x88\x01\n\tAuditRule\x12\x1a\n\x16\x41UDIT_RULE_UNSPECIFIED\x10\x00\x12\x14\n\x10\x41UDIT_RULE_NEVER\x10\x01\x12\x18\n\x14\x41UDIT_RULE_EACH_CALL\x10\x02\x12\x18\n\x14\x41UDIT_RULE_BULK_READ\x10\x03\x12\x15\n\x11\x41UDIT_RULE_EXPORT\x10\x04*\x8f\x01\n\x0bStandbyRule\x12\x1c\n\x18STANDBY_RULE_UNSPECIFIED\x10\x00\x12\x16\n\x12STANDBY_RULE_ALLOW\x10\x01\x12\x17\n\x13STANDBY_RULE_REFUSE\x10\x02\x12\x16\n\x12STANDBY_RULE_USERS\x10\x03\x12\x19\n\x15STANDBY_RULE_POLICIES\x10\x04*\xbb\x01\n\x04Role\x12\x14\n\x10ROLE_UNSPECIFIED\x10\x00\x12\x0f\n\x0bROLE_READER\x10\x01\x12\x0f\n\x0bROLE_WRITER\x10\x02\x12\x12\n\x0eROLE_DEVELOPER\x10\x03\x12\x10\n\x0cROLE_MONITOR\x10\x04\x12\x0f\n\x0bROLE_BACKUP\x10\x05\x12\x11\n\rROLE_OPERATOR\x10\x06\x12\x0e\n\nROLE_ADMIN\x10\x07\x12\x0f\n\x0bROLE_PURGER\x10\x08\x12\x10\n\x0cROLE_AUDITOR\x10\t:B\n\x05right\x12\x1e.google.protobuf.MethodOptions\x18\xd9\x94\x03 \x01(\x0e\x32\x11.quiesce.v1.Right:K\n\naudit_rule\x12\x1e.google.protobuf.MethodOptions\x18\xda\x94\x03 \x01(\x0e\x32\x15.quiesce.v1.AuditRule:9\n\x0frepairs_cluster\x12\x1e.google.protobuf.MethodOptions\x18\xdb\x94\x03 \x01(\x08:O\n\x0cstandby_rule\x12\x1e.google.protobuf.MethodOptions\x18\xdc\x94\x03 \x01(\x0e\x32\x17.quiesce.v1.StandbyRuleB1\n\nquiesce.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,62 +33,12 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.access_pb2', _gl
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\013AccessProtoP\001Z\024quiesce/v1;quiescev1'
-  _globals['_USERS'].methods_by_name['LogIn']._loaded_options = None
-  _globals['_USERS'].methods_by_name['LogIn']._serialized_options = b'\220\002\002\310\245\031\001\320\245\031\002\340\245\031\001'
-  _globals['_USERS'].methods_by_name['WhoAmI']._loaded_options = None
-  _globals['_USERS'].methods_by_name['WhoAmI']._serialized_options = b'\220\002\001\310\245\031\002'
-  _globals['_USERS'].methods_by_name['Create']._loaded_options = None
-  _globals['_USERS'].methods_by_name['Create']._serialized_options = b'\310\245\031\014\340\245\031\003'
-  _globals['_USERS'].methods_by_name['Update']._loaded_options = None
-  _globals['_USERS'].methods_by_name['Update']._serialized_options = b'\220\002\002\310\245\031\014\340\245\031\003'
-  _globals['_USERS'].methods_by_name['SetPassword']._loaded_options = None
-  _globals['_USERS'].methods_by_name['SetPassword']._serialized_options = b'\310\245\031\002\320\245\031\002\340\245\031\003'
-  _globals['_USERS'].methods_by_name['Delete']._loaded_options = None
-  _globals['_USERS'].methods_by_name['Delete']._serialized_options = b'\310\245\031\014\340\245\031\003'
-  _globals['_USERS'].methods_by_name['List']._loaded_options = None
-  _globals['_USERS'].methods_by_name['List']._serialized_options = b'\220\002\001\310\245\031\014'
-  _globals['_USERS'].methods_by_name['CreateToken']._loaded_options = None
-  _globals['_USERS'].methods_by_name['CreateToken']._serialized_options = b'\220\002\002\310\245\031\014\340\245\031\003'
-  _globals['_USERS'].methods_by_name['RevokeTokens']._loaded_options = None
-  _globals['_USERS'].methods_by_name['RevokeTokens']._serialized_options = b'\310\245\031\002\320\245\031\002\340\245\031\003'
-  _globals['_RIGHT']._serialized_start=1147
-  _globals['_RIGHT']._serialized_end=1474
-  _globals['_AUDITRULE']._serialized_start=1477
-  _globals['_AUDITRULE']._serialized_end=1613
-  _globals['_STANDBYRULE']._serialized_start=1616
-  _globals['_STANDBYRULE']._serialized_end=1759
-  _globals['_ROLE']._serialized_start=1762
-  _globals['_ROLE']._serialized_end=1949
-  _globals['_USER']._serialized_start=108
-  _globals['_USER']._serialized_end=255
-  _globals['_TOKENINFO']._serialized_start=257
-  _globals['_TOKENINFO']._serialized_end=341
-  _globals['_TOKEN']._serialized_start=343
-  _globals['_TOKEN']._serialized_end=402
-  _globals['_LOGINREQUEST']._serialized_start=404
-  _globals['_LOGINREQUEST']._serialized_end=450
-  _globals['_WHOAMIREQUEST']._serialized_start=452
-  _globals['_WHOAMIREQUEST']._serialized_end=502
-  _globals['_CREATEUSERREQUEST']._serialized_start=504
-  _globals['_CREATEUSERREQUEST']._serialized_end=607
-  _globals['_UPDATEUSERREQUEST']._serialized_start=609
-  _globals['_UPDATEUSERREQUEST']._serialized_end=718
-  _globals['_SETPASSWORDREQUEST']._serialized_start=720
-  _globals['_SETPASSWORDREQUEST']._serialized_end=794
-  _globals['_DELETEUSERREQUEST']._serialized_start=796
-  _globals['_DELETEUSERREQUEST']._serialized_end=829
-  _globals['_DELETEUSERRESPONSE']._serialized_start=831
-  _globals['_DELETEUSERRESPONSE']._serialized_end=851
-  _globals['_LISTUSERSREQUEST']._serialized_start=853
-  _globals['_LISTUSERSREQUEST']._serialized_end=919
-  _globals['_LISTUSERSRESPONSE']._serialized_start=921
-  _globals['_LISTUSERSRESPONSE']._serialized_end=998
-  _globals['_CREATETOKENREQUEST']._serialized_start=1000
-  _globals['_CREATETOKENREQUEST']._serialized_end=1071
-  _globals['_REVOKETOKENSREQUEST']._serialized_start=1073
-  _globals['_REVOKETOKENSREQUEST']._serialized_end=1120
-  _globals['_REVOKETOKENSRESPONSE']._serialized_start=1122
-  _globals['_REVOKETOKENSRESPONSE']._serialized_end=1144
-  _globals['_USERS']._serialized_start=1952
-  _globals['_USERS']._serialized_end=2651
+  _globals['_RIGHT']._serialized_start=74
+  _globals['_RIGHT']._serialized_end=401
+  _globals['_AUDITRULE']._serialized_start=404
+  _globals['_AUDITRULE']._serialized_end=540
+  _globals['_STANDBYRULE']._serialized_start=543
+  _globals['_STANDBYRULE']._serialized_end=686
+  _globals['_ROLE']._serialized_start=689
+  _globals['_ROLE']._serialized_end=876
 # @@protoc_insertion_point(module_scope)

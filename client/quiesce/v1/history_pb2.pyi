@@ -8,8 +8,8 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from quiesce.v1 import change_pb2 as _change_pb2
-from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
+from quiesce.v1 import records_pb2 as _records_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -64,11 +64,11 @@ class StatementSummary(_message.Message):
     "updated 3 Item (price)".
     """
     @_builtins.property
-    def first(self) -> _change_pb2.ChangePosition:
+    def first(self) -> _changes_pb2.ChangePosition:
         """Its first write and its last one. The times are Unix milliseconds."""
 
     @_builtins.property
-    def last(self) -> _change_pb2.ChangePosition: ...
+    def last(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def classes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The 10 classes with the most changed records, and the number of the others."""
@@ -83,8 +83,8 @@ class StatementSummary(_message.Message):
         id: _builtins.int = ...,
         user: _builtins.str = ...,
         database: _builtins.str = ...,
-        first: _change_pb2.ChangePosition | None = ...,
-        last: _change_pb2.ChangePosition | None = ...,
+        first: _changes_pb2.ChangePosition | None = ...,
+        last: _changes_pb2.ChangePosition | None = ...,
         first_ms: _builtins.int = ...,
         last_ms: _builtins.int = ...,
         created: _builtins.int = ...,
@@ -138,7 +138,7 @@ class GetHistoryRequest(_message.Message):
     limit: _builtins.int
     """The newest so many, at most 10,000. 0: 20."""
     @_builtins.property
-    def record(self) -> _record_pb2.RecordId:
+    def record(self) -> _records_pb2.RecordId:
         """Return the versions of this record, and no statements. It takes neither `class_name` nor `min_records`."""
 
     def __init__(
@@ -152,7 +152,7 @@ class GetHistoryRequest(_message.Message):
         user: _builtins.str = ...,
         class_name: _builtins.str = ...,
         min_records: _builtins.int = ...,
-        record: _record_pb2.RecordId | None = ...,
+        record: _records_pb2.RecordId | None = ...,
         limit: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["record", b"record"]  # noqa: Y015
@@ -250,7 +250,7 @@ class RecordVersion(_message.Message):
     It is text also in JSON, because a number may have more digits than a JSON parser keeps.
     """
     @_builtins.property
-    def position(self) -> _change_pb2.ChangePosition: ...
+    def position(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def fields(self) -> _containers.RepeatedCompositeFieldContainer[Global___FieldChange]:
         """The first 20 fields that differ from the version before, and the number of the others."""
@@ -259,7 +259,7 @@ class RecordVersion(_message.Message):
         self,
         *,
         event: Global___RecordVersion.Event.ValueType = ...,
-        position: _change_pb2.ChangePosition | None = ...,
+        position: _changes_pb2.ChangePosition | None = ...,
         time_ms: _builtins.int = ...,
         statement_id: _builtins.int = ...,
         user: _builtins.str = ...,

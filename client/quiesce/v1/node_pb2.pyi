@@ -8,7 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from quiesce.v1 import change_pb2 as _change_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -226,7 +226,7 @@ class NodeStatus(_message.Message):
         """The request that has restored this node, without `repository` and `protection`. Missing: there was none."""
 
     @_builtins.property
-    def change_log(self) -> _change_pb2.ChangeLogStatus: ...
+    def change_log(self) -> _changes_pb2.ChangeLogStatus: ...
     @_builtins.property
     def scrub(self) -> Global___ScrubStatus:
         """Missing: a node without data."""
@@ -236,7 +236,7 @@ class NodeStatus(_message.Message):
         """Only from the leader."""
 
     @_builtins.property
-    def replication(self) -> _change_pb2.Replication: ...
+    def replication(self) -> _changes_pb2.Replication: ...
     @_builtins.property
     def repair(self) -> Global___RepairStatus: ...
     def __init__(
@@ -275,10 +275,10 @@ class NodeStatus(_message.Message):
         authority_fingerprints: _abc.Iterable[_builtins.str] | None = ...,
         prepared_cluster_ids: _abc.Iterable[_builtins.str] | None = ...,
         restored_by: Global___RestoreNodeRequest | None = ...,
-        change_log: _change_pb2.ChangeLogStatus | None = ...,
+        change_log: _changes_pb2.ChangeLogStatus | None = ...,
         scrub: Global___ScrubStatus | None = ...,
         state_transfers: _abc.Iterable[Global___StateTransferStatus] | None = ...,
-        replication: _change_pb2.Replication | None = ...,
+        replication: _changes_pb2.Replication | None = ...,
         repair: Global___RepairStatus | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change_log", b"change_log", "cluster_level", b"cluster_level", "disk", b"disk", "disk_latency", b"disk_latency", "lease", b"lease", "repair", b"repair", "replication", b"replication", "restored_by", b"restored_by", "scrub", b"scrub"]  # noqa: Y015
@@ -929,14 +929,14 @@ class ClusterTakeover(_message.Message):
     timeline_id: _builtins.str
     time_ms: _builtins.int
     @_builtins.property
-    def position(self) -> _change_pb2.ChangePosition:
+    def position(self) -> _changes_pb2.ChangePosition:
         """As in ArchiveCursor."""
 
     def __init__(
         self,
         *,
         timeline_id: _builtins.str = ...,
-        position: _change_pb2.ChangePosition | None = ...,
+        position: _changes_pb2.ChangePosition | None = ...,
         time_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
@@ -1643,11 +1643,11 @@ class RestoreNodeRequest(_message.Message):
     @_builtins.property
     def exclusions(self) -> Global___RestoreExclusions: ...
     @_builtins.property
-    def until(self) -> _change_pb2.ChangePosition:
+    def until(self) -> _changes_pb2.ChangePosition:
         """Also load the archived changes after the snapshot, up to this position."""
 
     @_builtins.property
-    def standby(self) -> _change_pb2.StandbySource:
+    def standby(self) -> _changes_pb2.StandbySource:
         """Set: the new cluster is a standby of this archive."""
 
     def __init__(
@@ -1660,8 +1660,8 @@ class RestoreNodeRequest(_message.Message):
         members: _abc.Iterable[Global___Member] | None = ...,
         exclusions: Global___RestoreExclusions | None = ...,
         with_users: _builtins.bool = ...,
-        until: _change_pb2.ChangePosition | None = ...,
-        standby: _change_pb2.StandbySource | None = ...,
+        until: _changes_pb2.ChangePosition | None = ...,
+        standby: _changes_pb2.StandbySource | None = ...,
         repository_name: _builtins.str = ...,
         content_id: _builtins.str = ...,
         is_drill: _builtins.bool = ...,

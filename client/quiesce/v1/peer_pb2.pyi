@@ -8,12 +8,12 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from quiesce.v1 import access_pb2 as _access_pb2
 from quiesce.v1 import audit_pb2 as _audit_pb2
-from quiesce.v1 import change_pb2 as _change_pb2
-from quiesce.v1 import database_pb2 as _database_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
+from quiesce.v1 import databases_pb2 as _databases_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
-from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import records_pb2 as _records_pb2
+from quiesce.v1 import users_pb2 as _users_pb2
 from quiesce.v1 import verify_pb2 as _verify_pb2
 import builtins as _builtins
 import sys
@@ -607,17 +607,17 @@ class Command(_message.Message):
     session_owner: _builtins.str
     """For `open_session`: who may write in the session. Unlike `user`, never the user for whom a daemon works."""
     @_builtins.property
-    def open_session(self) -> _record_pb2.OpenSessionRequest: ...
+    def open_session(self) -> _records_pb2.OpenSessionRequest: ...
     @_builtins.property
-    def write(self) -> _record_pb2.WriteRequest: ...
+    def write(self) -> _records_pb2.WriteRequest: ...
     @_builtins.property
-    def create_database(self) -> _database_pb2.CreateDatabaseRequest: ...
+    def create_database(self) -> _databases_pb2.CreateDatabaseRequest: ...
     @_builtins.property
-    def drop_database(self) -> _database_pb2.DropDatabaseRequest: ...
+    def drop_database(self) -> _databases_pb2.DropDatabaseRequest: ...
     @_builtins.property
-    def alter_schema(self) -> _database_pb2.AlterSchemaRequest: ...
+    def alter_schema(self) -> _databases_pb2.AlterSchemaRequest: ...
     @_builtins.property
-    def publish_database(self) -> _database_pb2.PublishDatabaseRequest: ...
+    def publish_database(self) -> _databases_pb2.PublishDatabaseRequest: ...
     @_builtins.property
     def acquire_lease(self) -> _node_pb2.AcquireLeaseRequest: ...
     @_builtins.property
@@ -657,19 +657,19 @@ class Command(_message.Message):
     @_builtins.property
     def record_verification(self) -> _verify_pb2.RecordVerificationRequest: ...
     @_builtins.property
-    def set_key_owners(self) -> _database_pb2.SetKeyOwnersRequest: ...
+    def set_key_owners(self) -> _databases_pb2.SetKeyOwnersRequest: ...
     @_builtins.property
-    def publish_recovered(self) -> _database_pb2.PublishRecoveredRequest: ...
+    def publish_recovered(self) -> _databases_pb2.PublishRecoveredRequest: ...
     @_builtins.property
     def set_change_log(self) -> Global___SetChangeLog: ...
     @_builtins.property
-    def record_archived(self) -> _change_pb2.ChangePosition: ...
+    def record_archived(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def trim_changes(self) -> Global___TrimChanges: ...
     @_builtins.property
-    def apply_changes(self) -> _change_pb2.ApplyChangesRequest: ...
+    def apply_changes(self) -> _changes_pb2.ApplyChangesRequest: ...
     @_builtins.property
-    def change_role(self) -> _change_pb2.ChangeRoleRequest: ...
+    def change_role(self) -> _changes_pb2.ChangeRoleRequest: ...
     @_builtins.property
     def compare_replicas(self) -> Global___CompareReplicas: ...
     def __init__(
@@ -684,12 +684,12 @@ class Command(_message.Message):
         work_limit: _builtins.int = ...,
         builds_indexes_in_steps: _builtins.bool = ...,
         session_owner: _builtins.str = ...,
-        open_session: _record_pb2.OpenSessionRequest | None = ...,
-        write: _record_pb2.WriteRequest | None = ...,
-        create_database: _database_pb2.CreateDatabaseRequest | None = ...,
-        drop_database: _database_pb2.DropDatabaseRequest | None = ...,
-        alter_schema: _database_pb2.AlterSchemaRequest | None = ...,
-        publish_database: _database_pb2.PublishDatabaseRequest | None = ...,
+        open_session: _records_pb2.OpenSessionRequest | None = ...,
+        write: _records_pb2.WriteRequest | None = ...,
+        create_database: _databases_pb2.CreateDatabaseRequest | None = ...,
+        drop_database: _databases_pb2.DropDatabaseRequest | None = ...,
+        alter_schema: _databases_pb2.AlterSchemaRequest | None = ...,
+        publish_database: _databases_pb2.PublishDatabaseRequest | None = ...,
         acquire_lease: _node_pb2.AcquireLeaseRequest | None = ...,
         renew_lease: _node_pb2.RenewLeaseRequest | None = ...,
         release_lease: _node_pb2.ReleaseLeaseRequest | None = ...,
@@ -704,13 +704,13 @@ class Command(_message.Message):
         hold_level: _node_pb2.HoldLevelRequest | None = ...,
         append_audit_entries: _audit_pb2.AppendAuditEntriesRequest | None = ...,
         record_verification: _verify_pb2.RecordVerificationRequest | None = ...,
-        set_key_owners: _database_pb2.SetKeyOwnersRequest | None = ...,
-        publish_recovered: _database_pb2.PublishRecoveredRequest | None = ...,
+        set_key_owners: _databases_pb2.SetKeyOwnersRequest | None = ...,
+        publish_recovered: _databases_pb2.PublishRecoveredRequest | None = ...,
         set_change_log: Global___SetChangeLog | None = ...,
-        record_archived: _change_pb2.ChangePosition | None = ...,
+        record_archived: _changes_pb2.ChangePosition | None = ...,
         trim_changes: Global___TrimChanges | None = ...,
-        apply_changes: _change_pb2.ApplyChangesRequest | None = ...,
-        change_role: _change_pb2.ChangeRoleRequest | None = ...,
+        apply_changes: _changes_pb2.ApplyChangesRequest | None = ...,
+        change_role: _changes_pb2.ChangeRoleRequest | None = ...,
         compare_replicas: Global___CompareReplicas | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015
@@ -833,11 +833,11 @@ class Account(_message.Message):
     version: _builtins.int
     """The index of the log entry that changed the account last."""
     @_builtins.property
-    def user(self) -> _access_pb2.User: ...
+    def user(self) -> _users_pb2.User: ...
     def __init__(
         self,
         *,
-        user: _access_pb2.User | None = ...,
+        user: _users_pb2.User | None = ...,
         password_hash: _builtins.str = ...,
         version: _builtins.int = ...,
     ) -> None: ...
@@ -1049,11 +1049,11 @@ class TrimChanges(_message.Message):
     LIMIT_BYTES_FIELD_NUMBER: _builtins.int
     limit_bytes: _builtins.int
     @_builtins.property
-    def through(self) -> _change_pb2.ChangePosition: ...
+    def through(self) -> _changes_pb2.ChangePosition: ...
     def __init__(
         self,
         *,
-        through: _change_pb2.ChangePosition | None = ...,
+        through: _changes_pb2.ChangePosition | None = ...,
         limit_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["through", b"through"]  # noqa: Y015
@@ -1123,11 +1123,11 @@ class FormerDatabases(_message.Message):
 
     DATABASES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def databases(self) -> _containers.RepeatedCompositeFieldContainer[_database_pb2.UsedIds]: ...
+    def databases(self) -> _containers.RepeatedCompositeFieldContainer[_databases_pb2.UsedIds]: ...
     def __init__(
         self,
         *,
-        databases: _abc.Iterable[_database_pb2.UsedIds] | None = ...,
+        databases: _abc.Iterable[_databases_pb2.UsedIds] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -1230,11 +1230,11 @@ class Outcome(_message.Message):
     @_builtins.property
     def failure(self) -> Global___Failure: ...
     @_builtins.property
-    def write(self) -> _record_pb2.WriteResponse: ...
+    def write(self) -> _records_pb2.WriteResponse: ...
     @_builtins.property
-    def open_session(self) -> _record_pb2.OpenSessionResponse: ...
+    def open_session(self) -> _records_pb2.OpenSessionResponse: ...
     @_builtins.property
-    def database(self) -> _database_pb2.Database: ...
+    def database(self) -> _databases_pb2.Database: ...
     @_builtins.property
     def lease(self) -> _node_pb2.ReplicaLease: ...
     @_builtins.property
@@ -1244,19 +1244,19 @@ class Outcome(_message.Message):
     @_builtins.property
     def membership(self) -> Global___Membership: ...
     @_builtins.property
-    def replication(self) -> _change_pb2.Replication: ...
+    def replication(self) -> _changes_pb2.Replication: ...
     def __init__(
         self,
         *,
         failure: Global___Failure | None = ...,
-        write: _record_pb2.WriteResponse | None = ...,
-        open_session: _record_pb2.OpenSessionResponse | None = ...,
-        database: _database_pb2.Database | None = ...,
+        write: _records_pb2.WriteResponse | None = ...,
+        open_session: _records_pb2.OpenSessionResponse | None = ...,
+        database: _databases_pb2.Database | None = ...,
         lease: _node_pb2.ReplicaLease | None = ...,
         log_position: _node_pb2.CheckpointPosition | None = ...,
         done: Global___Done | None = ...,
         membership: Global___Membership | None = ...,
-        replication: _change_pb2.Replication | None = ...,
+        replication: _changes_pb2.Replication | None = ...,
         request_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["database", b"database", "done", b"done", "failure", b"failure", "lease", b"lease", "log_position", b"log_position", "membership", b"membership", "open_session", b"open_session", "outcome", b"outcome", "replication", b"replication", "write", b"write"]  # noqa: Y015

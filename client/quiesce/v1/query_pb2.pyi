@@ -7,7 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import records_pb2 as _records_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -81,21 +81,21 @@ class Row(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     BODY_FIELD_NUMBER: _builtins.int
     version: _builtins.int
-    kind: _record_pb2.RecordKind.ValueType
+    kind: _records_pb2.RecordKind.ValueType
     body: _builtins.bytes
     """As the body of a record: {"@class": "Person", "name": "Ada"}. The columns of a computed row have the same form:
     {"name": "Ada", "count(*)": 3}.
     """
     @_builtins.property
-    def id(self) -> _record_pb2.RecordId:
+    def id(self) -> _records_pb2.RecordId:
         """Not set: the row has computed values, and is no record."""
 
     def __init__(
         self,
         *,
-        id: _record_pb2.RecordId | None = ...,
+        id: _records_pb2.RecordId | None = ...,
         version: _builtins.int = ...,
-        kind: _record_pb2.RecordKind.ValueType = ...,
+        kind: _records_pb2.RecordKind.ValueType = ...,
         body: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
@@ -151,7 +151,7 @@ class CommandResponse(_message.Message):
     batches: _builtins.int
     """The number of writes. If it is above 1, other clients and snapshots may have seen a part of the changes."""
     @_builtins.property
-    def created(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Record]:
+    def created(self) -> _containers.RepeatedCompositeFieldContainer[_records_pb2.Record]:
         """The created records, without their `body`."""
 
     @_builtins.property
@@ -162,7 +162,7 @@ class CommandResponse(_message.Message):
         self,
         *,
         count: _builtins.int = ...,
-        created: _abc.Iterable[_record_pb2.Record] | None = ...,
+        created: _abc.Iterable[_records_pb2.Record] | None = ...,
         batches: _builtins.int = ...,
         rows: _abc.Iterable[Global___Row] | None = ...,
     ) -> None: ...

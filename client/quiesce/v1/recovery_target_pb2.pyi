@@ -7,7 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import change_pb2 as _change_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -40,14 +40,14 @@ class RecoveryTarget(_message.Message):
     before_statement: _builtins.int
     """The state before the first change of the statement with this id."""
     @_builtins.property
-    def position(self) -> _change_pb2.ChangePosition:
+    def position(self) -> _changes_pb2.ChangePosition:
         """The state after the change at this position."""
 
     def __init__(
         self,
         *,
         time_ms: _builtins.int = ...,
-        position: _change_pb2.ChangePosition | None = ...,
+        position: _changes_pb2.ChangePosition | None = ...,
         end: _builtins.bool = ...,
         before_statement: _builtins.int = ...,
     ) -> None: ...
@@ -80,7 +80,7 @@ class ResolvedTarget(_message.Message):
     fallback_snapshot_id: _builtins.str
     """An earlier snapshot that gives the same position, in case `snapshot_id` is damaged. Empty: there is none."""
     @_builtins.property
-    def position(self) -> _change_pb2.ChangePosition: ...
+    def position(self) -> _changes_pb2.ChangePosition: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """For people. For example, the position is inside a statement, or a gap follows it."""
@@ -90,7 +90,7 @@ class ResolvedTarget(_message.Message):
         *,
         snapshot_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
-        position: _change_pb2.ChangePosition | None = ...,
+        position: _changes_pb2.ChangePosition | None = ...,
         time_ms: _builtins.int = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         fallback_snapshot_id: _builtins.str = ...,

@@ -23,15 +23,15 @@ _sym_db = _symbol_database.Default()
 
 
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
-from quiesce.v1 import change_pb2 as quiesce_dot_v1_dot_change__pb2
-from quiesce.v1 import database_pb2 as quiesce_dot_v1_dot_database__pb2
+from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
+from quiesce.v1 import databases_pb2 as quiesce_dot_v1_dot_databases__pb2
 from quiesce.v1 import history_pb2 as quiesce_dot_v1_dot_history__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
-from quiesce.v1 import record_pb2 as quiesce_dot_v1_dot_record__pb2
+from quiesce.v1 import records_pb2 as quiesce_dot_v1_dot_records__pb2
 from quiesce.v1 import recovery_target_pb2 as quiesce_dot_v1_dot_recovery__target__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!quiesce/v1/snapshot_records.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x17quiesce/v1/change.proto\x1a\x19quiesce/v1/database.proto\x1a\x18quiesce/v1/history.proto\x1a\x15quiesce/v1/node.proto\x1a\x17quiesce/v1/record.proto\x1a quiesce/v1/recovery_target.proto\"8\n\x1aListRepositoryNamesRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\",\n\x1bListRepositoryNamesResponse\x12\r\n\x05names\x18\x01 \x03(\t\"\xa3\x01\n\x10ReadableSnapshot\x12\n\n\x02id\x18\x01 \x01(\t\x12\x34\n\x0clog_position\x18\x02 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x14\n\x0c\x63luster_name\x18\x04 \x01(\t\x12\x11\n\tdatabases\x18\x05 \x03(\t\x12\x10\n\x08\x63omplete\x18\x06 \x01(\x08\"b\n\x1cListReadableSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"i\n\x1dListReadableSnapshotsResponse\x12/\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.ReadableSnapshot\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xb5\x01\n\x1bOpenSnapshotDatabaseRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x16\n\x0esource_cluster\x18\x05 \x01(\t\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\"\xd7\x01\n\x1cOpenSnapshotDatabaseResponse\x12.\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.ReadableSnapshot\x12&\n\x08\x64\x61tabase\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x10\n\x08manifest\x18\x03 \x01(\x0c\x12!\n\x19\x66rom_encrypted_repository\x18\x04 \x01(\x08\x12*\n\x05point\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"N\n\x0cSnapshotPage\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x0c\n\x04page\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07records\x18\x04 \x01(\r\"\xab\x01\n\x18ListSnapshotPagesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x0c\n\x04skip\x18\x05 \x01(\x04\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"S\n\x19ListSnapshotPagesResponse\x12\'\n\x05pages\x18\x01 \x03(\x0b\x32\x18.quiesce.v1.SnapshotPage\x12\r\n\x05total\x18\x02 \x01(\x04\"\xd4\x01\n\x18ReadSnapshotPagesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x0c\n\x04skip\x18\x05 \x01(\x04\x12\'\n\x05pages\x18\x06 \x03(\x0b\x32\x18.quiesce.v1.SnapshotPage\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xc1\x01\n\x19GetSnapshotRecordsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12!\n\x03ids\x18\x05 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"9\n\x12SnapshotRecordList\x12#\n\x07records\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Record\"\x82\x01\n\x1bReadSnapshotSegmentsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x0c\n\x04skip\x18\x05 \x01(\x04\"\\\n\x1cReadSnapshotSegmentsResponse\x12-\n\x08segments\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSegment\x12\r\n\x05total\x18\x02 \x01(\x04\"\xa6\x01\n\x0fSnapshotSegment\x12\x0f\n\x07\x63luster\x18\x01 \x01(\x11\x12\x0c\n\x04page\x18\x02 \x01(\x04\x12\x0f\n\x07segment\x18\x03 \x01(\r\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x0f\n\x07records\x18\x05 \x01(\r\x12\x12\n\nraw_length\x18\x06 \x01(\r\x12\r\n\x05stamp\x18\x07 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x08 \x01(\x0c\x12\r\n\x05\x66rame\x18\t \x01(\x0c\x32\xb5\x06\n\x0fSnapshotRecords\x12l\n\x10ListRepositories\x12&.quiesce.v1.ListRepositoryNamesRequest\x1a\'.quiesce.v1.ListRepositoryNamesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x12\x64\n\x04List\x12(.quiesce.v1.ListReadableSnapshotsRequest\x1a).quiesce.v1.ListReadableSnapshotsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x12\x66\n\x04Open\x12\'.quiesce.v1.OpenSnapshotDatabaseRequest\x1a(.quiesce.v1.OpenSnapshotDatabaseResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12\x61\n\tListPages\x12$.quiesce.v1.ListSnapshotPagesRequest\x1a%.quiesce.v1.ListSnapshotPagesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x12^\n\tReadPages\x12$.quiesce.v1.ReadSnapshotPagesRequest\x1a\x1e.quiesce.v1.SnapshotRecordList\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12Y\n\x03Get\x12%.quiesce.v1.GetSnapshotRecordsRequest\x1a\x1e.quiesce.v1.SnapshotRecordList\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12n\n\x0cReadSegments\x12\'.quiesce.v1.ReadSnapshotSegmentsRequest\x1a(.quiesce.v1.ReadSnapshotSegmentsResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12X\n\nGetHistory\x12\x1d.quiesce.v1.GetHistoryRequest\x1a\x1e.quiesce.v1.GetHistoryResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x42:\n\nquiesce.v1B\x14SnapshotRecordsProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n!quiesce/v1/snapshot_records.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x18quiesce/v1/changes.proto\x1a\x1aquiesce/v1/databases.proto\x1a\x18quiesce/v1/history.proto\x1a\x15quiesce/v1/node.proto\x1a\x18quiesce/v1/records.proto\x1a quiesce/v1/recovery_target.proto\"8\n\x1aListRepositoryNamesRequest\x12\x1a\n\x12max_response_bytes\x18\x01 \x01(\r\",\n\x1bListRepositoryNamesResponse\x12\r\n\x05names\x18\x01 \x03(\t\"\xa3\x01\n\x10ReadableSnapshot\x12\n\n\x02id\x18\x01 \x01(\t\x12\x34\n\x0clog_position\x18\x02 \x01(\x0b\x32\x1e.quiesce.v1.CheckpointPosition\x12\x12\n\ncluster_id\x18\x03 \x01(\t\x12\x14\n\x0c\x63luster_name\x18\x04 \x01(\t\x12\x11\n\tdatabases\x18\x05 \x03(\t\x12\x10\n\x08\x63omplete\x18\x06 \x01(\x08\"b\n\x1cListReadableSnapshotsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x02 \x01(\r\x12\x12\n\npage_token\x18\x03 \x01(\t\"i\n\x1dListReadableSnapshotsResponse\x12/\n\tsnapshots\x18\x01 \x03(\x0b\x32\x1c.quiesce.v1.ReadableSnapshot\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xb5\x01\n\x1bOpenSnapshotDatabaseRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x16\n\x0esource_cluster\x18\x05 \x01(\t\x12\'\n\x02\x61t\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.RecoveryTarget\"\xd7\x01\n\x1cOpenSnapshotDatabaseResponse\x12.\n\x08snapshot\x18\x01 \x01(\x0b\x32\x1c.quiesce.v1.ReadableSnapshot\x12&\n\x08\x64\x61tabase\x18\x02 \x01(\x0b\x32\x14.quiesce.v1.Database\x12\x10\n\x08manifest\x18\x03 \x01(\x0c\x12!\n\x19\x66rom_encrypted_repository\x18\x04 \x01(\x08\x12*\n\x05point\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ResolvedTarget\"N\n\x0cSnapshotPage\x12\x0f\n\x07\x63luster\x18\x01 \x01(\r\x12\x0c\n\x04page\x18\x02 \x01(\x04\x12\x0e\n\x06\x64igest\x18\x03 \x01(\x0c\x12\x0f\n\x07records\x18\x04 \x01(\r\"\xab\x01\n\x18ListSnapshotPagesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x0c\n\x04skip\x18\x05 \x01(\x04\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"S\n\x19ListSnapshotPagesResponse\x12\'\n\x05pages\x18\x01 \x03(\x0b\x32\x18.quiesce.v1.SnapshotPage\x12\r\n\x05total\x18\x02 \x01(\x04\"\xd4\x01\n\x18ReadSnapshotPagesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x0c\n\x04skip\x18\x05 \x01(\x04\x12\'\n\x05pages\x18\x06 \x03(\x0b\x32\x18.quiesce.v1.SnapshotPage\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"\xc1\x01\n\x19GetSnapshotRecordsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12!\n\x03ids\x18\x05 \x03(\x0b\x32\x14.quiesce.v1.RecordId\x12*\n\x05until\x18\xe6\x01 \x01(\x0b\x32\x1a.quiesce.v1.ChangePosition\"9\n\x12SnapshotRecordList\x12#\n\x07records\x18\x01 \x03(\x0b\x32\x12.quiesce.v1.Record\"\x82\x01\n\x1bReadSnapshotSegmentsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x10\n\x08\x64\x61tabase\x18\x03 \x01(\t\x12\x1a\n\x12max_response_bytes\x18\x04 \x01(\r\x12\x0c\n\x04skip\x18\x05 \x01(\x04\"\\\n\x1cReadSnapshotSegmentsResponse\x12-\n\x08segments\x18\x01 \x03(\x0b\x32\x1b.quiesce.v1.SnapshotSegment\x12\r\n\x05total\x18\x02 \x01(\x04\"\xa6\x01\n\x0fSnapshotSegment\x12\x0f\n\x07\x63luster\x18\x01 \x01(\x11\x12\x0c\n\x04page\x18\x02 \x01(\x04\x12\x0f\n\x07segment\x18\x03 \x01(\r\x12\x0e\n\x06\x64igest\x18\x04 \x01(\x0c\x12\x0f\n\x07records\x18\x05 \x01(\r\x12\x12\n\nraw_length\x18\x06 \x01(\r\x12\r\n\x05stamp\x18\x07 \x01(\x04\x12\x10\n\x08\x63hecksum\x18\x08 \x01(\x0c\x12\r\n\x05\x66rame\x18\t \x01(\x0c\x32\xb5\x06\n\x0fSnapshotRecords\x12l\n\x10ListRepositories\x12&.quiesce.v1.ListRepositoryNamesRequest\x1a\'.quiesce.v1.ListRepositoryNamesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x12\x64\n\x04List\x12(.quiesce.v1.ListReadableSnapshotsRequest\x1a).quiesce.v1.ListReadableSnapshotsResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x12\x66\n\x04Open\x12\'.quiesce.v1.OpenSnapshotDatabaseRequest\x1a(.quiesce.v1.OpenSnapshotDatabaseResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12\x61\n\tListPages\x12$.quiesce.v1.ListSnapshotPagesRequest\x1a%.quiesce.v1.ListSnapshotPagesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x03\x12^\n\tReadPages\x12$.quiesce.v1.ReadSnapshotPagesRequest\x1a\x1e.quiesce.v1.SnapshotRecordList\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12Y\n\x03Get\x12%.quiesce.v1.GetSnapshotRecordsRequest\x1a\x1e.quiesce.v1.SnapshotRecordList\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12n\n\x0cReadSegments\x12\'.quiesce.v1.ReadSnapshotSegmentsRequest\x1a(.quiesce.v1.ReadSnapshotSegmentsResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x12X\n\nGetHistory\x12\x1d.quiesce.v1.GetHistoryRequest\x1a\x1e.quiesce.v1.GetHistoryResponse\"\x0b\x90\x02\x01\xc8\xa5\x19\x03\xd0\xa5\x19\x03\x42:\n\nquiesce.v1B\x14SnapshotRecordsProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -55,38 +55,38 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SNAPSHOTRECORDS'].methods_by_name['ReadSegments']._serialized_options = b'\220\002\001\310\245\031\003\320\245\031\003'
   _globals['_SNAPSHOTRECORDS'].methods_by_name['GetHistory']._loaded_options = None
   _globals['_SNAPSHOTRECORDS'].methods_by_name['GetHistory']._serialized_options = b'\220\002\001\310\245\031\003\320\245\031\003'
-  _globals['_LISTREPOSITORYNAMESREQUEST']._serialized_start=234
-  _globals['_LISTREPOSITORYNAMESREQUEST']._serialized_end=290
-  _globals['_LISTREPOSITORYNAMESRESPONSE']._serialized_start=292
-  _globals['_LISTREPOSITORYNAMESRESPONSE']._serialized_end=336
-  _globals['_READABLESNAPSHOT']._serialized_start=339
-  _globals['_READABLESNAPSHOT']._serialized_end=502
-  _globals['_LISTREADABLESNAPSHOTSREQUEST']._serialized_start=504
-  _globals['_LISTREADABLESNAPSHOTSREQUEST']._serialized_end=602
-  _globals['_LISTREADABLESNAPSHOTSRESPONSE']._serialized_start=604
-  _globals['_LISTREADABLESNAPSHOTSRESPONSE']._serialized_end=709
-  _globals['_OPENSNAPSHOTDATABASEREQUEST']._serialized_start=712
-  _globals['_OPENSNAPSHOTDATABASEREQUEST']._serialized_end=893
-  _globals['_OPENSNAPSHOTDATABASERESPONSE']._serialized_start=896
-  _globals['_OPENSNAPSHOTDATABASERESPONSE']._serialized_end=1111
-  _globals['_SNAPSHOTPAGE']._serialized_start=1113
-  _globals['_SNAPSHOTPAGE']._serialized_end=1191
-  _globals['_LISTSNAPSHOTPAGESREQUEST']._serialized_start=1194
-  _globals['_LISTSNAPSHOTPAGESREQUEST']._serialized_end=1365
-  _globals['_LISTSNAPSHOTPAGESRESPONSE']._serialized_start=1367
-  _globals['_LISTSNAPSHOTPAGESRESPONSE']._serialized_end=1450
-  _globals['_READSNAPSHOTPAGESREQUEST']._serialized_start=1453
-  _globals['_READSNAPSHOTPAGESREQUEST']._serialized_end=1665
-  _globals['_GETSNAPSHOTRECORDSREQUEST']._serialized_start=1668
-  _globals['_GETSNAPSHOTRECORDSREQUEST']._serialized_end=1861
-  _globals['_SNAPSHOTRECORDLIST']._serialized_start=1863
-  _globals['_SNAPSHOTRECORDLIST']._serialized_end=1920
-  _globals['_READSNAPSHOTSEGMENTSREQUEST']._serialized_start=1923
-  _globals['_READSNAPSHOTSEGMENTSREQUEST']._serialized_end=2053
-  _globals['_READSNAPSHOTSEGMENTSRESPONSE']._serialized_start=2055
-  _globals['_READSNAPSHOTSEGMENTSRESPONSE']._serialized_end=2147
-  _globals['_SNAPSHOTSEGMENT']._serialized_start=2150
-  _globals['_SNAPSHOTSEGMENT']._serialized_end=2316
-  _globals['_SNAPSHOTRECORDS']._serialized_start=2319
-  _globals['_SNAPSHOTRECORDS']._serialized_end=3140
+  _globals['_LISTREPOSITORYNAMESREQUEST']._serialized_start=237
+  _globals['_LISTREPOSITORYNAMESREQUEST']._serialized_end=293
+  _globals['_LISTREPOSITORYNAMESRESPONSE']._serialized_start=295
+  _globals['_LISTREPOSITORYNAMESRESPONSE']._serialized_end=339
+  _globals['_READABLESNAPSHOT']._serialized_start=342
+  _globals['_READABLESNAPSHOT']._serialized_end=505
+  _globals['_LISTREADABLESNAPSHOTSREQUEST']._serialized_start=507
+  _globals['_LISTREADABLESNAPSHOTSREQUEST']._serialized_end=605
+  _globals['_LISTREADABLESNAPSHOTSRESPONSE']._serialized_start=607
+  _globals['_LISTREADABLESNAPSHOTSRESPONSE']._serialized_end=712
+  _globals['_OPENSNAPSHOTDATABASEREQUEST']._serialized_start=715
+  _globals['_OPENSNAPSHOTDATABASEREQUEST']._serialized_end=896
+  _globals['_OPENSNAPSHOTDATABASERESPONSE']._serialized_start=899
+  _globals['_OPENSNAPSHOTDATABASERESPONSE']._serialized_end=1114
+  _globals['_SNAPSHOTPAGE']._serialized_start=1116
+  _globals['_SNAPSHOTPAGE']._serialized_end=1194
+  _globals['_LISTSNAPSHOTPAGESREQUEST']._serialized_start=1197
+  _globals['_LISTSNAPSHOTPAGESREQUEST']._serialized_end=1368
+  _globals['_LISTSNAPSHOTPAGESRESPONSE']._serialized_start=1370
+  _globals['_LISTSNAPSHOTPAGESRESPONSE']._serialized_end=1453
+  _globals['_READSNAPSHOTPAGESREQUEST']._serialized_start=1456
+  _globals['_READSNAPSHOTPAGESREQUEST']._serialized_end=1668
+  _globals['_GETSNAPSHOTRECORDSREQUEST']._serialized_start=1671
+  _globals['_GETSNAPSHOTRECORDSREQUEST']._serialized_end=1864
+  _globals['_SNAPSHOTRECORDLIST']._serialized_start=1866
+  _globals['_SNAPSHOTRECORDLIST']._serialized_end=1923
+  _globals['_READSNAPSHOTSEGMENTSREQUEST']._serialized_start=1926
+  _globals['_READSNAPSHOTSEGMENTSREQUEST']._serialized_end=2056
+  _globals['_READSNAPSHOTSEGMENTSRESPONSE']._serialized_start=2058
+  _globals['_READSNAPSHOTSEGMENTSRESPONSE']._serialized_end=2150
+  _globals['_SNAPSHOTSEGMENT']._serialized_start=2153
+  _globals['_SNAPSHOTSEGMENT']._serialized_end=2319
+  _globals['_SNAPSHOTRECORDS']._serialized_start=2322
+  _globals['_SNAPSHOTRECORDS']._serialized_end=3143
 # @@protoc_insertion_point(module_scope)

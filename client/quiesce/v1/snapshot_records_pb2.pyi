@@ -7,10 +7,10 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import change_pb2 as _change_pb2
-from quiesce.v1 import database_pb2 as _database_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
+from quiesce.v1 import databases_pb2 as _databases_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
-from quiesce.v1 import record_pb2 as _record_pb2
+from quiesce.v1 import records_pb2 as _records_pb2
 from quiesce.v1 import recovery_target_pb2 as _recovery_target_pb2
 import builtins as _builtins
 import sys
@@ -215,7 +215,7 @@ class OpenSnapshotDatabaseResponse(_message.Message):
     @_builtins.property
     def snapshot(self) -> Global___ReadableSnapshot: ...
     @_builtins.property
-    def database(self) -> _database_pb2.Database:
+    def database(self) -> _databases_pb2.Database:
         """With its id, the numbers of records, the next positions and `allocation`."""
 
     @_builtins.property
@@ -226,7 +226,7 @@ class OpenSnapshotDatabaseResponse(_message.Message):
         self,
         *,
         snapshot: Global___ReadableSnapshot | None = ...,
-        database: _database_pb2.Database | None = ...,
+        database: _databases_pb2.Database | None = ...,
         manifest: _builtins.bytes = ...,
         from_encrypted_repository: _builtins.bool = ...,
         point: _recovery_target_pb2.ResolvedTarget | None = ...,
@@ -289,7 +289,7 @@ class ListSnapshotPagesRequest(_message.Message):
     skip: _builtins.int
     """The number of pages to leave out, because earlier answers had them."""
     @_builtins.property
-    def until(self) -> _change_pb2.ChangePosition:
+    def until(self) -> _changes_pb2.ChangePosition:
         """`point.position` in the answer of Open."""
 
     def __init__(
@@ -300,7 +300,7 @@ class ListSnapshotPagesRequest(_message.Message):
         database: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
         skip: _builtins.int = ...,
-        until: _change_pb2.ChangePosition | None = ...,
+        until: _changes_pb2.ChangePosition | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -355,7 +355,7 @@ class ReadSnapshotPagesRequest(_message.Message):
     @_builtins.property
     def pages(self) -> _containers.RepeatedCompositeFieldContainer[Global___SnapshotPage]: ...
     @_builtins.property
-    def until(self) -> _change_pb2.ChangePosition:
+    def until(self) -> _changes_pb2.ChangePosition:
         """`point.position` in the answer of Open."""
 
     def __init__(
@@ -367,7 +367,7 @@ class ReadSnapshotPagesRequest(_message.Message):
         max_response_bytes: _builtins.int = ...,
         skip: _builtins.int = ...,
         pages: _abc.Iterable[Global___SnapshotPage] | None = ...,
-        until: _change_pb2.ChangePosition | None = ...,
+        until: _changes_pb2.ChangePosition | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -393,11 +393,11 @@ class GetSnapshotRecordsRequest(_message.Message):
     max_response_bytes: _builtins.int
     """The largest answer that the caller accepts, in bytes. 0: 4 MiB."""
     @_builtins.property
-    def ids(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.RecordId]:
+    def ids(self) -> _containers.RepeatedCompositeFieldContainer[_records_pb2.RecordId]:
         """At most 10,000."""
 
     @_builtins.property
-    def until(self) -> _change_pb2.ChangePosition:
+    def until(self) -> _changes_pb2.ChangePosition:
         """`point.position` in the answer of Open."""
 
     def __init__(
@@ -407,8 +407,8 @@ class GetSnapshotRecordsRequest(_message.Message):
         snapshot_id: _builtins.str = ...,
         database: _builtins.str = ...,
         max_response_bytes: _builtins.int = ...,
-        ids: _abc.Iterable[_record_pb2.RecordId] | None = ...,
-        until: _change_pb2.ChangePosition | None = ...,
+        ids: _abc.Iterable[_records_pb2.RecordId] | None = ...,
+        until: _changes_pb2.ChangePosition | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["until", b"until"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
@@ -424,11 +424,11 @@ class SnapshotRecordList(_message.Message):
 
     RECORDS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def records(self) -> _containers.RepeatedCompositeFieldContainer[_record_pb2.Record]: ...
+    def records(self) -> _containers.RepeatedCompositeFieldContainer[_records_pb2.Record]: ...
     def __init__(
         self,
         *,
-        records: _abc.Iterable[_record_pb2.Record] | None = ...,
+        records: _abc.Iterable[_records_pb2.Record] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...

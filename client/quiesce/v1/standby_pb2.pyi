@@ -7,7 +7,7 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import change_pb2 as _change_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -85,7 +85,7 @@ class DemoteResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     WARNINGS_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def token(self) -> _change_pb2.WatchToken:
+    def token(self) -> _changes_pb2.WatchToken:
         """For PromoteRequest.after."""
 
     @_builtins.property
@@ -95,7 +95,7 @@ class DemoteResponse(_message.Message):
     def __init__(
         self,
         *,
-        token: _change_pb2.WatchToken | None = ...,
+        token: _changes_pb2.WatchToken | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["token", b"token"]  # noqa: Y015
@@ -147,13 +147,13 @@ class PromoteRequest(_message.Message):
     allow_obsolete: _builtins.bool
     """With `force`: promote even if another standby was promoted, or the primary was restored."""
     @_builtins.property
-    def after(self) -> _change_pb2.WatchToken:
+    def after(self) -> _changes_pb2.WatchToken:
         """A switchover, with the token of Demote. It loses no write."""
 
     def __init__(
         self,
         *,
-        after: _change_pb2.WatchToken | None = ...,
+        after: _changes_pb2.WatchToken | None = ...,
         force: _builtins.bool = ...,
         without_catch_up: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
@@ -178,7 +178,7 @@ class PromoteResponse(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     PAUSED_POLICIES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def replication(self) -> _change_pb2.Replication: ...
+    def replication(self) -> _changes_pb2.Replication: ...
     @_builtins.property
     def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Whole sentences. At most 50."""
@@ -190,7 +190,7 @@ class PromoteResponse(_message.Message):
     def __init__(
         self,
         *,
-        replication: _change_pb2.Replication | None = ...,
+        replication: _changes_pb2.Replication | None = ...,
         warnings: _abc.Iterable[_builtins.str] | None = ...,
         paused_policies: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...

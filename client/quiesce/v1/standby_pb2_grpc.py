@@ -3,7 +3,7 @@
 import grpc
 import warnings
 
-from quiesce.v1 import change_pb2 as quiesce_dot_v1_dot_change__pb2
+from quiesce.v1 import changes_pb2 as quiesce_dot_v1_dot_changes__pb2
 from quiesce.v1 import standby_pb2 as quiesce_dot_v1_dot_standby__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -50,7 +50,7 @@ class StandbyStub:
         self.CancelDemotion = channel.unary_unary(
                 '/quiesce.v1.Standby/CancelDemotion',
                 request_serializer=quiesce_dot_v1_dot_standby__pb2.CancelDemotionRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+                response_deserializer=quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
                 _registered_method=True)
         self.Promote = channel.unary_unary(
                 '/quiesce.v1.Standby/Promote',
@@ -109,7 +109,7 @@ def add_StandbyServicer_to_server(servicer, server):
             'CancelDemotion': grpc.unary_unary_rpc_method_handler(
                     servicer.CancelDemotion,
                     request_deserializer=quiesce_dot_v1_dot_standby__pb2.CancelDemotionRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_change__pb2.Replication.SerializeToString,
+                    response_serializer=quiesce_dot_v1_dot_changes__pb2.Replication.SerializeToString,
             ),
             'Promote': grpc.unary_unary_rpc_method_handler(
                     servicer.Promote,
@@ -199,7 +199,7 @@ class Standby:
             target,
             '/quiesce.v1.Standby/CancelDemotion',
             quiesce_dot_v1_dot_standby__pb2.CancelDemotionRequest.SerializeToString,
-            quiesce_dot_v1_dot_change__pb2.Replication.FromString,
+            quiesce_dot_v1_dot_changes__pb2.Replication.FromString,
             options,
             channel_credentials,
             insecure,

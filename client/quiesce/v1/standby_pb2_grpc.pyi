@@ -5,7 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from quiesce.v1 import change_pb2 as _change_pb2
+from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import standby_pb2 as _standby_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -42,7 +42,7 @@ class StandbyStub:
     """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
     A repeated call returns the same token.
     """
-    CancelDemotion: _grpc.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _change_pb2.Replication]
+    CancelDemotion: _grpc.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _changes_pb2.Replication]
     """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
     Promote: _grpc.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]
     """On the standby: applies the remaining changes, and accepts writes."""
@@ -60,7 +60,7 @@ class StandbyAsyncStub(StandbyStub):
     """On the primary: waits until a standby has caught up, refuses all further writes, and returns the token for Promote.
     A repeated call returns the same token.
     """
-    CancelDemotion: _aio.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _change_pb2.Replication]  # type: ignore[assignment]
+    CancelDemotion: _aio.UnaryUnaryMultiCallable[_standby_pb2.CancelDemotionRequest, _changes_pb2.Replication]  # type: ignore[assignment]
     """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
     Promote: _aio.UnaryUnaryMultiCallable[_standby_pb2.PromoteRequest, _standby_pb2.PromoteResponse]  # type: ignore[assignment]
     """On the standby: applies the remaining changes, and accepts writes."""
@@ -93,7 +93,7 @@ class StandbyServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _standby_pb2.CancelDemotionRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_change_pb2.Replication, _abc.Awaitable[_change_pb2.Replication]]:
+    ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
         """On a demoted cluster: makes the token invalid, and accepts writes again. It fails if a standby has used the token."""
 
     @_abc_1.abstractmethod

@@ -40,10 +40,10 @@ from quiesce.limits import UPLOAD_S
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import AUTHORIZATION, FORWARDED_FOR, Credentials, Metadata
 from quiesce.rpc.method import Idempotency, RpcCall, RpcMethod
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.drill_pb2 import RunDrillRequest
-from quiesce.v1.job_pb2 import Job, JobProgress, ListJobsResponse
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import Job, JobProgress, ListJobsResponse
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.api.jobs import stream_job
 from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.cluster_state.leadership import TTL_MS, LeaderLease, Leadership

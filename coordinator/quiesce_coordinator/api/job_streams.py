@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce.v1.job_pb2 import Job, JobProgress
+from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.progress import get_current_step
 
@@ -13,7 +13,7 @@ HEARTBEAT_S = 10.0
 
 
 class ProgressMessages:
-    """Builds the messages of one stream. `JobProgress` in job.proto describes them."""
+    """Builds the messages of one stream. `JobProgress` in jobs.proto describes them."""
 
     def __init__(self) -> None:
         self._previous: JobProgress | None = None

@@ -11,10 +11,18 @@ from collections.abc import AsyncGenerator, AsyncIterator
 
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, InvalidRequest, suppress_errors
-from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc
+from quiesce.v1 import (
+    backup_job_pb2,
+    backups_pb2,
+    backups_pb2_grpc,
+    drills_pb2,
+    drills_pb2_grpc,
+    jobs_pb2,
+    jobs_pb2_grpc,
+)
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_READ, RIGHT_RESTORE
-from quiesce.v1.drill_pb2 import RunDrillRequest
-from quiesce.v1.job_pb2 import (
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import (
     JOB_KIND_BACKUP,
     JOB_KIND_DRILL,
     JOB_KIND_RECOVERY,
@@ -37,16 +45,16 @@ from quiesce_core.server.access import CALLER, record_started_job, require_right
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 
-JOBS_SERVICE = job_pb2.DESCRIPTOR.services_by_name["Jobs"].full_name
-BACKUPS_SERVICE = job_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
-DRILLS_SERVICE = job_pb2.DESCRIPTOR.services_by_name["Drills"].full_name
+JOBS_SERVICE = jobs_pb2.DESCRIPTOR.services_by_name["Jobs"].full_name
+BACKUPS_SERVICE = backups_pb2.DESCRIPTOR.services_by_name["Backups"].full_name
+DRILLS_SERVICE = drills_pb2.DESCRIPTOR.services_by_name["Drills"].full_name
 _CANCEL_RIGHTS = {JOB_KIND_BACKUP: RIGHT_BACKUP, JOB_KIND_RECOVERY: RIGHT_RESTORE}
 _DRILL_START_TIMEOUT_S = 10.0
 _POLL_S = 0.05
 
 
-class JobsService(job_pb2_grpc.JobsServicer):
-    """Implements `Jobs` of job.proto."""
+class JobsService(jobs_pb2_grpc.JobsServicer):
+    """Implements `Jobs` of jobs.proto."""
 
     def __init__(self, jobs: JobManager) -> None:
         self._jobs = jobs
@@ -86,23 +94,23 @@ class JobsService(job_pb2_grpc.JobsServicer):
         return job
 
 
-class BackupsService(job_pb2_grpc.BackupsServicer):
-    """Implements `Backups` of job.proto."""
+class BackupsService(backups_pb2_grpc.BackupsServicer):
+    """Implements `Backups` of backups.proto."""
 
     def __init__(self, jobs: JobManager, handler: BackupHandler) -> None:
         self._jobs = jobs
         self._handler = handler
 
-    async def Create(self, request: backup_pb2.CreateBackupRequest, context: Context) -> AsyncIterator[JobProgress]:
+    async def Create(self, request: backup_job_pb2.CreateBackupRequest, context: Context) -> AsyncIterator[JobProgress]:
         """Start a backup and follow it to its end."""
         async for progress in stream_job(self._jobs, await self._jobs.start(build_backup_job(request))):
             yield progress
 
-    async def Preview(self, request: backup_pb2.PreviewBackupRequest, context: Context) -> backup_pb2.BackupPreview:
+    async def Preview(self, request: backups_pb2.PreviewBackupRequest, context: Context) -> backups_pb2.BackupPreview:
         """Return which replica a backup would use, and whether it would be drained."""
         await self._jobs.wait_ready()
         candidates = [
-            backup_pb2.BackupCandidate(
+            backups_pb2.BackupCandidate(
                 node_id=candidate.node_id,
                 eligible=candidate.eligible,
                 leads=candidate.is_leader,
@@ -112,11 +120,11 @@ class BackupsService(job_pb2_grpc.BackupsServicer):
             )
             for candidate in await self._handler.preview_candidates(request)
         ]
-        return backup_pb2.BackupPreview(candidates=candidates)
+        return backups_pb2.BackupPreview(candidates=candidates)
 
 
-class DrillsService(job_pb2_grpc.DrillsServicer):
-    """Implements `Drills` of job.proto."""
+class DrillsService(drills_pb2_grpc.DrillsServicer):
+    """Implements `Drills` of drills.proto."""
 
     def __init__(self, jobs: JobManager, scheduler: Scheduler) -> None:
         self._jobs = jobs

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any
 
 from quiesce.errors import QuiesceError
-from quiesce.v1.drill_pb2 import RunDrillRequest
-from quiesce.v1.recovery_pb2 import RecoverRequest
-from quiesce.v1.snapshot_pb2 import ListRepositoriesRequest
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.snapshots_pb2 import ListRepositoriesRequest
 from quiesce_coordinator.health.monitor import HealthMonitor
 from quiesce_coordinator.policies.policies import choose_main_repository
 from quiesce_coordinator.upkeep.queue import UpkeepContext

@@ -12,10 +12,10 @@ import msgspec
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
-from quiesce.v1 import orientdb_pb2
+from quiesce.v1 import orientdb_files_pb2
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA
-from quiesce.v1.orientdb_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
-from quiesce.v1.orientdb_pb2_grpc import OrientDbFilesServicer
+from quiesce.v1.orientdb_files_pb2 import ExportRequest, ExportResponse, ImportHeader, ImportRequest, ImportResponse
+from quiesce.v1.orientdb_files_pb2_grpc import OrientDbFilesServicer
 from quiesce_coordinator.api.streams import FileCall
 from quiesce_coordinator.jobs.spool import Spool, SpoolDirectory
 from quiesce_core.daemon.child_protocol import Report
@@ -23,7 +23,7 @@ from quiesce_core.daemon.children import Child, ChildFailed, ChildProgram, run_c
 from quiesce_core.server.access import CALLER, authorize_stream_header
 from quiesce_core.server.calls import Context
 
-ORIENTDB_FILES_SERVICE = orientdb_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
+ORIENTDB_FILES_SERVICE = orientdb_files_pb2.DESCRIPTOR.services_by_name["OrientDbFiles"].full_name
 CHUNK_BYTES = 256 << 10
 _SIZE_POLL_S = 0.2
 # After SIGTERM an import rolls back its work, and gives up after 30 s.
@@ -48,7 +48,7 @@ class ExportTask(msgspec.Struct, frozen=True):
 
 
 class OrientDbFilesService(OrientDbFilesServicer):
-    """Implements `OrientDbFiles` of orientdb.proto.
+    """Implements `OrientDbFiles` of orientdb_files.proto.
 
     Args:
         spool: the directory for the files.

@@ -11,9 +11,9 @@ from dataclasses import replace
 
 from quiesce.errors import InvalidRequest
 from quiesce.text import DAY_MS, format_amount, format_duration
-from quiesce.v1 import policy_pb2
+from quiesce.v1 import policies_pb2
 from quiesce.v1.access_pb2 import RIGHT_READ
-from quiesce.v1.policy_pb2_grpc import PoliciesServicer
+from quiesce.v1.policies_pb2_grpc import PoliciesServicer
 from quiesce_coordinator.jobs.drill.assertions import assertions_from_messages
 from quiesce_coordinator.policies.policies import BackupPolicy, RunKind
 from quiesce_coordinator.policies.spec import (
@@ -30,11 +30,11 @@ from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context
 
 
-def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> policy_pb2.Policy:
+def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> policies_pb2.Policy:
     """Return the protocol message for a policy, as of `now_ms`."""
     backups, drills = policy.backups, policy.drills
     verified_ms = drills.last_success_ms if drills else 0
-    return policy_pb2.Policy(
+    return policies_pb2.Policy(
         spec=policy.spec,
         paused=policy.paused,
         running=backups.table.running,
@@ -44,9 +44,9 @@ def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int)
         failures=backups.table.failures,
         alarm=results.has_alarm(policy),
         last_error=backups.last_error,
-        events=[policy_pb2.PolicyEvent(at_ms=event.at_ms, text=event.text) for event in policy.events],
+        events=[policies_pb2.PolicyEvent(at_ms=event.at_ms, text=event.text) for event in policy.events],
         last_verified_ms=verified_ms,
-        drill=policy_pb2.PolicyDrill(
+        drill=policies_pb2.PolicyDrill(
             running=drills.table.running,
             drill_id=drills.run_id,
             next_ms=policy.compute_next_run_ms(RunKind.DRILL, now_ms),
@@ -57,7 +57,7 @@ def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int)
         else None,
         verified_age_ms=max(0, now_ms - verified_ms) if verified_ms else None,
         copies=[
-            policy_pb2.PolicyCopies(
+            policies_pb2.PolicyCopies(
                 repository=repository,
                 behind=policy.is_copy_behind(repository),
                 last_success_ms=policy.get_copy_state(repository).last_success_ms,
@@ -70,19 +70,19 @@ def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int)
     )
 
 
-POLICIES_SERVICE = policy_pb2.DESCRIPTOR.services_by_name["Policies"].full_name
+POLICIES_SERVICE = policies_pb2.DESCRIPTOR.services_by_name["Policies"].full_name
 MAX_RUNS = 1_000
 
 
 class PoliciesService(PoliciesServicer):
-    """Implements `Policies` of policy.proto. New settings are stored inside the context of `admit`."""
+    """Implements `Policies` of policies.proto. New settings are stored inside the context of `admit`."""
 
     def __init__(
         self,
         context: UpkeepContext,
         queue: WorkQueue,
         scheduler: Scheduler,
-        admit: Callable[[policy_pb2.PolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
+        admit: Callable[[policies_pb2.PolicySpec], AbstractAsyncContextManager[object]] = nullcontext,
     ) -> None:
         self._policies = context.policies
         self._repositories = context.repositories
@@ -91,7 +91,7 @@ class PoliciesService(PoliciesServicer):
         self._scheduler = scheduler
         self._admit = admit
 
-    async def Create(self, request: policy_pb2.CreatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+    async def Create(self, request: policies_pb2.CreatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Store a new policy. Its first run starts when it is next due."""
         self._scheduler.check_can_wake()
         now_ms = self._clock()
@@ -103,7 +103,7 @@ class PoliciesService(PoliciesServicer):
         self._scheduler.wake()
         return await self._to_message_with_warnings(policy, UpkeepResults())
 
-    async def Update(self, request: policy_pb2.UpdatePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+    async def Update(self, request: policies_pb2.UpdatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Change some settings of a policy."""
         self._scheduler.check_can_wake()
         old_spec = (await self._policies.find_policy(request.name)).value.spec
@@ -129,7 +129,7 @@ class PoliciesService(PoliciesServicer):
             )
         return message
 
-    async def _to_message_with_warnings(self, policy: BackupPolicy, results: UpkeepResults) -> policy_pb2.Policy:
+    async def _to_message_with_warnings(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
         """Return a policy with warnings about its settings."""
         message, retention_ms = self._to_message(policy, results), estimate_retention_ms(policy.spec, self._clock())
         if policy.spec.assertions and not policy.spec.HasField("drill"):
@@ -153,7 +153,7 @@ class PoliciesService(PoliciesServicer):
                 )
         return message
 
-    async def _validate_spec(self, spec: policy_pb2.PolicySpec) -> None:
+    async def _validate_spec(self, spec: policies_pb2.PolicySpec) -> None:
         """Check the databases and repositories of a policy now, not only at its first run.
 
         Raises:
@@ -172,21 +172,21 @@ class PoliciesService(PoliciesServicer):
 
     async def List(  # noqa: N802
         self,
-        request: policy_pb2.ListPoliciesRequest,
+        request: policies_pb2.ListPoliciesRequest,
         context: Context,  # noqa: ARG002
-    ) -> policy_pb2.ListPoliciesResponse:
+    ) -> policies_pb2.ListPoliciesResponse:
         """List the policies by name, without their event logs."""
         results, stored = await self._queue.load_results(), await self._policies.load_policies()
         policies = [self._to_message(replace(policy, events=()), results) for policy in stored]
         page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
-        return policy_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
+        return policies_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
 
-    async def Get(self, request: policy_pb2.GetPolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+    async def Get(self, request: policies_pb2.GetPolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Return one policy."""
         results = await self._queue.load_results()
         return self._to_message((await self._policies.find_policy(request.name)).value, results)
 
-    async def Pause(self, request: policy_pb2.PausePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+    async def Pause(self, request: policies_pb2.PausePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Start no further runs of a policy."""
         self._scheduler.check_can_wake()
 
@@ -198,7 +198,7 @@ class PoliciesService(PoliciesServicer):
         results = await self._queue.load_results()
         return self._to_message((await self._policies.update_policy(request.name, pause_policy)).value, results)
 
-    async def Resume(self, request: policy_pb2.ResumePolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+    async def Resume(self, request: policies_pb2.ResumePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Start the runs of a paused policy again. After a restore, its repositories may be missing."""
         self._scheduler.check_can_wake()
         for repository in (await self._policies.find_policy(request.name)).value.repositories:
@@ -208,26 +208,26 @@ class PoliciesService(PoliciesServicer):
         self._scheduler.wake()
         return self._to_message(entry.value, results)
 
-    async def Run(self, request: policy_pb2.RunPolicyRequest, context: Context) -> policy_pb2.Policy:  # noqa: ARG002, N802
+    async def Run(self, request: policies_pb2.RunPolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Start a run now."""
         results = await self._queue.load_results()
         return self._to_message(await self._scheduler.start_manual_backup(request.name), results)
 
     async def Delete(  # noqa: N802
         self,
-        request: policy_pb2.DeletePolicyRequest,
+        request: policies_pb2.DeletePolicyRequest,
         context: Context,  # noqa: ARG002
-    ) -> policy_pb2.DeletePolicyResponse:
+    ) -> policies_pb2.DeletePolicyResponse:
         """Delete a policy."""
         self._scheduler.check_can_wake()
         await self._policies.delete_policy(request.name)
-        return policy_pb2.DeletePolicyResponse()
+        return policies_pb2.DeletePolicyResponse()
 
     async def ListNextRuns(  # noqa: N802
         self,
-        request: policy_pb2.ListNextRunsRequest,
+        request: policies_pb2.ListNextRunsRequest,
         context: Context,  # noqa: ARG002
-    ) -> policy_pb2.ListNextRunsResponse:
+    ) -> policies_pb2.ListNextRunsResponse:
         """Return when the next runs are due."""
         entries = (
             [await self._policies.find_policy(request.name)] if request.name else await self._policies.list_policies()
@@ -244,14 +244,14 @@ class PoliciesService(PoliciesServicer):
             if not policy.paused
         ]
         heapq.heapify(upcoming)
-        runs: list[policy_pb2.NextRun] = []
+        runs: list[policies_pb2.NextRun] = []
         while upcoming and len(runs) < count:
             at_ms, name, schedule = upcoming[0]
-            runs.append(policy_pb2.NextRun(policy=name, at_ms=at_ms))
+            runs.append(policies_pb2.NextRun(policy=name, at_ms=at_ms))
             heapq.heapreplace(upcoming, (schedule.find_next_ms(at_ms), name, schedule))
-        return policy_pb2.ListNextRunsResponse(runs=runs)
+        return policies_pb2.ListNextRunsResponse(runs=runs)
 
-    def _to_message(self, policy: BackupPolicy, results: UpkeepResults) -> policy_pb2.Policy:
+    def _to_message(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
         message, caller = policy_to_message(policy, results, self._clock()), CALLER.get()
         for assertion in message.spec.assertions:
             # A query may quote records.

@@ -16,11 +16,12 @@ from quiesce.errors import InvalidRequest
 from quiesce.limits import REQUEST_TEXT, UNDO_STATEMENTS, UPLOAD_S
 from quiesce.records.changes import ChangePosition, format_statement_id, format_statement_ids
 from quiesce.text import clock_ms
-from quiesce.v1 import job_pb2, job_pb2_grpc
+from quiesce.v1 import recoveries_pb2, recoveries_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_WRITE
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_CALLS, AuditEntry
-from quiesce.v1.job_pb2 import Job, JobProgress
-from quiesce.v1.recovery_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest, UploadRequest, UploadResponse
+from quiesce.v1.jobs_pb2 import Job, JobProgress
+from quiesce.v1.recoveries_pb2 import UploadRequest, UploadResponse
+from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverRequest
 from quiesce_coordinator.api.job_streams import ProgressMessages
 from quiesce_coordinator.api.jobs import may_read_records, redact_job, stream_job
 from quiesce_coordinator.api.streams import FileCall
@@ -35,11 +36,11 @@ from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER, require_right
 from quiesce_core.server.calls import Context
 
-RECOVERIES_SERVICE = job_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
+RECOVERIES_SERVICE = recoveries_pb2.DESCRIPTOR.services_by_name["Recoveries"].full_name
 
 
-class RecoveriesService(job_pb2_grpc.RecoveriesServicer):
-    """Implements `Recoveries` of job.proto."""
+class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
+    """Implements `Recoveries` of recoveries.proto."""
 
     def __init__(self, jobs: JobManager, handler: RecoveryHandler) -> None:
         self._jobs = jobs

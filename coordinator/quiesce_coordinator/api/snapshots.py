@@ -20,12 +20,12 @@ from quiesce.client.calls import describe_failure
 from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, Unavailable, UnknownSnapshot, is_error
 from quiesce.limits import RESPONSE_BYTES
 from quiesce.records.changes import ChangePosition
-from quiesce.v1 import node_pb2, retention_pb2, snapshot_pb2, snapshot_pb2_grpc
+from quiesce.v1 import node_pb2, retention_pb2, snapshots_pb2, snapshots_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_PURGE, RIGHT_READ
-from quiesce.v1.change_pb2 import StandbySource
+from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.retention_pb2_grpc import RetentionServicer
-from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_coordinator.jobs.feed import ProgressFeed
 from quiesce_coordinator.jobs.restore import (
     NewMembers,
@@ -56,7 +56,7 @@ from quiesce_core.server.calls import Context
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.manifest import LATEST, Manifest, PolicyDocument, decode_manifest, encode_manifest
 
-SNAPSHOTS_SERVICE = snapshot_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
+SNAPSHOTS_SERVICE = snapshots_pb2.DESCRIPTOR.services_by_name["Snapshots"].full_name
 RETENTION_SERVICE = retention_pb2.DESCRIPTOR.services_by_name["Retention"].full_name
 MAX_REASON_CHARACTERS = 1_000
 # An answer names at most this many other clusters, and as many of their policies.
@@ -74,8 +74,8 @@ class _CheckedRestore:
     node_request: node_pb2.RestoreNodeRequest
 
 
-class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
-    """Implements `Snapshots` of snapshot.proto.
+class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
+    """Implements `Snapshots` of snapshots.proto.
 
     Args:
         context: the cluster and its repositories.
@@ -100,16 +100,16 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         self._idle_s = idle_s
 
     async def List(
-        self, request: snapshot_pb2.ListSnapshotsRequest, context: Context
-    ) -> snapshot_pb2.ListSnapshotsResponse:
+        self, request: snapshots_pb2.ListSnapshotsRequest, context: Context
+    ) -> snapshots_pb2.ListSnapshotsResponse:
         """List the snapshots of a repository, oldest first. Those that are damaged or missing come before them."""
         repository = self._repositories.get(request.repository)
         summaries = await repository.list_snapshots()
         summaries = self._monitor.list_missing(repository.location, {summary.id for summary in summaries}) + summaries
         page_items, token = paginate(request, summaries, lambda summary: summary.id)
-        return snapshot_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
+        return snapshots_pb2.ListSnapshotsResponse(snapshots=page_items, next_page_token=token)
 
-    async def Get(self, request: snapshot_pb2.GetSnapshotRequest, context: Context) -> snapshot_pb2.SnapshotDetails:
+    async def Get(self, request: snapshots_pb2.GetSnapshotRequest, context: Context) -> snapshots_pb2.SnapshotDetails:
         """Return one snapshot, or the one from which a target is restored."""
         repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
         cluster, at = request.source_cluster, request.at if request.HasField("at") else None
@@ -120,7 +120,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         return details
 
     async def Verify(
-        self, request: snapshot_pb2.VerifySnapshotRequest, context: Context
+        self, request: snapshots_pb2.VerifySnapshotRequest, context: Context
     ) -> AsyncIterator[VerifyProgress]:
         """Check every object of a snapshot."""
         repository = self._repositories.get(request.repository, Lane.JOBS)
@@ -164,7 +164,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
                 await verify_task
 
     async def Restore(
-        self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context
+        self, request: snapshots_pb2.RestoreSnapshotRequest, context: Context
     ) -> AsyncIterator[node_pb2.RestoreProgress]:
         """Restore a snapshot into new nodes, or into those that an earlier call did not finish."""
         restore = await self._check_restore(request)
@@ -188,7 +188,9 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             finally:
                 self.running_restores -= 1
 
-    async def PlanRestore(self, request: snapshot_pb2.RestoreSnapshotRequest, context: Context) -> node_pb2.RestorePlan:
+    async def PlanRestore(
+        self, request: snapshots_pb2.RestoreSnapshotRequest, context: Context
+    ) -> node_pb2.RestorePlan:
         """Check the nodes and the snapshot of a restore, and change nothing."""
         restore = await self._check_restore(request)
         manifest = restore.manifest
@@ -200,7 +202,7 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             plan.point_manifest = _hide_policy_settings(encode_manifest(described))
         return plan
 
-    async def _check_restore(self, request: snapshot_pb2.RestoreSnapshotRequest) -> _CheckedRestore:
+    async def _check_restore(self, request: snapshots_pb2.RestoreSnapshotRequest) -> _CheckedRestore:
         """Check the snapshot and the members, and decide what the nodes load."""
         repository = self._repositories.get(request.repository)
         check_members(request.members)
@@ -247,8 +249,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         return _CheckedRestore(repository, manifest, plan, survey, choose_node_request(wanted, survey))
 
     async def AcceptLoss(
-        self, request: snapshot_pb2.AcceptLossRequest, context: Context
-    ) -> snapshot_pb2.OtherSnapshots:
+        self, request: snapshots_pb2.AcceptLossRequest, context: Context
+    ) -> snapshots_pb2.OtherSnapshots:
         """Accept that the cluster lacks the data of another lineage, or that its recovery window has lost times."""
         repository = self._repositories.get(request.repository)
         manifests, has_diverged = await self._lineage_checker.confirm_new_lineage(repository, dry_run=request.dry_run)
@@ -262,8 +264,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         return response
 
     async def HandOver(
-        self, request: snapshot_pb2.HandOverSnapshotsRequest, context: Context
-    ) -> snapshot_pb2.OtherSnapshots:
+        self, request: snapshots_pb2.HandOverSnapshotsRequest, context: Context
+    ) -> snapshots_pb2.OtherSnapshots:
         """Let the policies of this cluster apply their rules to the snapshots of another one."""
         repository = self._repositories.get(request.repository)
         manifests, is_own_lineage = await self._lineage_checker.find_other_cluster_snapshots(
@@ -278,8 +280,8 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         return _build_other_snapshots_message(manifests)
 
     async def Explain(
-        self, request: snapshot_pb2.ExplainSnapshotRequest, context: Context
-    ) -> snapshot_pb2.SnapshotExplanation:
+        self, request: snapshots_pb2.ExplainSnapshotRequest, context: Context
+    ) -> snapshots_pb2.SnapshotExplanation:
         """Explain why a snapshot is kept or will be removed."""
         repository, now_ms = self._repositories.get(request.repository), self._clock()
         manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
@@ -306,11 +308,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             decision = retention_pb2.RetentionDecision(
                 snapshot_id=manifest.snapshot_id, at_ms=manifest.log_position.time_ms, keep=True, reasons=causes
             )
-        return snapshot_pb2.SnapshotExplanation(decision=decision, policy=manifest.policy)
+        return snapshots_pb2.SnapshotExplanation(decision=decision, policy=manifest.policy)
 
     async def Delete(
-        self, request: snapshot_pb2.DeleteSnapshotRequest, context: Context
-    ) -> snapshot_pb2.DeleteSnapshotResponse:
+        self, request: snapshots_pb2.DeleteSnapshotRequest, context: Context
+    ) -> snapshots_pb2.DeleteSnapshotResponse:
         """Remove one snapshot. With `force`, one that has disappeared is no longer reported.
 
         `force` needs the right `purge` only if the deletion would be refused without it.
@@ -336,9 +338,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             # If this fails, the next look finds the deletion.
             with contextlib.suppress(QuiesceError, WorkPostponed):
                 await self._monitor.check_repository(repository.location)
-        return snapshot_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
+        return snapshots_pb2.DeleteSnapshotResponse(snapshot_id=request.snapshot_id)
 
-    async def Pin(self, request: snapshot_pb2.PinSnapshotRequest, context: Context) -> snapshot_pb2.PinSnapshotResponse:
+    async def Pin(
+        self, request: snapshots_pb2.PinSnapshotRequest, context: Context
+    ) -> snapshots_pb2.PinSnapshotResponse:
         """Protect a snapshot from removal."""
         if not request.reason or len(request.reason) > MAX_REASON_CHARACTERS:
             raise InvalidRequest(detail=f"a pin needs a reason of 1 to {MAX_REASON_CHARACTERS} characters")
@@ -355,20 +359,20 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
         repository = self._repositories.get(request.repository)
         snapshot_id = await repository.run(pin_in_repository)
         await self._pruner.copy_pins(repository.location)
-        return snapshot_pb2.PinSnapshotResponse(snapshot_id=snapshot_id)
+        return snapshots_pb2.PinSnapshotResponse(snapshot_id=snapshot_id)
 
     async def Unpin(
-        self, request: snapshot_pb2.UnpinSnapshotRequest, context: Context
-    ) -> snapshot_pb2.UnpinSnapshotResponse:
+        self, request: snapshots_pb2.UnpinSnapshotRequest, context: Context
+    ) -> snapshots_pb2.UnpinSnapshotResponse:
         """Remove the protection of a snapshot."""
         repository = self._repositories.get(request.repository)
         count = await repository.run(lambda opened: unpin_snapshot(opened, require_snapshot_id(request.snapshot_id)))
         await self._pruner.copy_pins(repository.location)
-        return snapshot_pb2.UnpinSnapshotResponse(pins=count)
+        return snapshots_pb2.UnpinSnapshotResponse(pins=count)
 
     async def ListRepositories(
-        self, request: snapshot_pb2.ListRepositoriesRequest, context: Context
-    ) -> snapshot_pb2.ListRepositoriesResponse:
+        self, request: snapshots_pb2.ListRepositoriesRequest, context: Context
+    ) -> snapshots_pb2.ListRepositoriesResponse:
         """Return the protection of the repositories."""
         location = self._repositories.get(request.repository).location if request.repository else None
         names = [name for name, address in self._repositories.configured.items() if location in (None, address)]
@@ -378,11 +382,11 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
             usable = (status for status in statuses if not status.error_reason)
             await asyncio.gather(*(self._repositories.get(status.name).add_stored_bytes(status) for status in usable))
         page_items, token = paginate(request, statuses, lambda status: status.name)
-        return snapshot_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
+        return snapshots_pb2.ListRepositoriesResponse(repositories=page_items, next_page_token=token)
 
     async def AcceptRepository(
-        self, request: snapshot_pb2.AcceptRepositoryRequest, context: Context
-    ) -> snapshot_pb2.RepositoryStatus:
+        self, request: snapshots_pb2.AcceptRepositoryRequest, context: Context
+    ) -> snapshots_pb2.RepositoryStatus:
         """Make the cluster remember the repository that is at an address now."""
         if not request.id:
             raise InvalidRequest(detail="the id of the repository is missing; ListRepositories returns it")
@@ -393,15 +397,15 @@ class SnapshotsService(snapshot_pb2_grpc.SnapshotsServicer):
 
 
 @contextlib.asynccontextmanager
-async def _connect_to_new_nodes(request: snapshot_pb2.RestoreSnapshotRequest) -> AsyncIterator[DaemonAdmin]:
+async def _connect_to_new_nodes(request: snapshots_pb2.RestoreSnapshotRequest) -> AsyncIterator[DaemonAdmin]:
     # A separate client, because the new nodes are not members of the coordinator's cluster.
     addresses = [to_client_address(member.address) for member in request.members]
     async with DaemonClient(addresses) as client:
         yield client.admin
 
 
-def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshot_pb2.OtherSnapshots:
-    return snapshot_pb2.OtherSnapshots(
+def _build_other_snapshots_message(manifests: Sequence[Manifest]) -> snapshots_pb2.OtherSnapshots:
+    return snapshots_pb2.OtherSnapshots(
         count=len(manifests),
         cluster_ids=sorted({manifest.cluster_id for manifest in manifests})[:MAX_LISTED_OTHERS],
         newest_snapshot_id=manifests[-1].snapshot_id if manifests else "",

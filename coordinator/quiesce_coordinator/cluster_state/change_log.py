@@ -15,7 +15,7 @@ from typing import Any
 
 from quiesce.errors import DamagedObject, NoLeader, WrongCluster
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
 from quiesce_core.repository.archive.outline import join_spans

@@ -28,7 +28,7 @@ from quiesce.errors import (
     wrap_errors_after_change,
 )
 from quiesce.records import RID, RawRecord
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 from quiesce_core.schema.system import SYSTEM, build_document_class_changes
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.majority import MAX_COMPARISONS, compute_sequence_digest

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from quiesce.client import AsyncClient
 from quiesce.errors import StaleVersion, UnknownRecord
 from quiesce.records import RID, RawRecord
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, JOB_STATE_RUNNING, Job, JobKind
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_KIND_RECOVERY, JOB_STATE_RUNNING, Job, JobKind
 from quiesce_coordinator.cluster_state.documents import DocumentClass, DocumentStore, StoredDocument
 from quiesce_core.server.shares import interleave_by_owner
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass
 from enum import StrEnum
 
-from quiesce.v1.health_pb2 import CONDITION_SEVERITY_ERROR, CONDITION_SEVERITY_WARNING, HealthCondition
+from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, CONDITION_SEVERITY_WARNING, HealthCondition
 
 # An error of a server may be long, and an answer has hundreds of conditions.
 _MAX_DETAIL_CHARACTERS = 1_000
@@ -214,7 +214,7 @@ BLINDING_KINDS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Condition:
-    """One condition. `HealthCondition` in health.proto describes the fields."""
+    """One condition. `HealthCondition` in conditions.proto describes the fields."""
 
     # A ConditionKind, unless a newer coordinator has sent it.
     kind: str

@@ -17,7 +17,7 @@ from quiesce import __version__
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class
 from quiesce_coordinator.health.state import ClockOffset, await_result_or_error
 from quiesce_core.repository.storage.sas_token import read_sas_expiry_ms

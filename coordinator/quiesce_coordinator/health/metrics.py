@@ -7,9 +7,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from prometheus_client import Metric
 
 from quiesce import __version__
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, ClusterRole
-from quiesce.v1.health_pb2 import ArchiveStatus
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, ClusterRole
+from quiesce.v1.conditions_pb2 import ArchiveStatus
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobState
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.state import HealthState, build_archive_status, build_standby_statuses
 from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns, RunKind

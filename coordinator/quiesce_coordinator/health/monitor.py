@@ -16,11 +16,11 @@ import structlog
 
 from quiesce.errors import ClusterReplaced, QuiesceError, RepositoryBusy, UnknownDatabase
 from quiesce.text import clock_ms
-from quiesce.v1 import health_pb2
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2_grpc import ConditionsServicer
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1 import conditions_pb2
+from quiesce.v1.conditions_pb2_grpc import ConditionsServicer
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.cluster_state.standbys import StandbyRosterStore
 from quiesce_coordinator.config import CoordinatorConfig
@@ -50,7 +50,7 @@ from quiesce_core.server.calls import Context
 
 log = structlog.get_logger("health")
 
-CONDITIONS_SERVICE = health_pb2.DESCRIPTOR.services_by_name["Conditions"].full_name
+CONDITIONS_SERVICE = conditions_pb2.DESCRIPTOR.services_by_name["Conditions"].full_name
 REFRESH_INTERVAL_S = 5.0
 # Requests to a bucket cost money, and the schemas of all databases may be large.
 FULL_REFRESH_INTERVAL_S = 30.0
@@ -78,7 +78,7 @@ _NOT_READ_YET = Condition(
 
 
 class HealthMonitor(ConditionsServicer):
-    """Collects the state regularly, and implements `Conditions` of health.proto.
+    """Collects the state regularly, and implements `Conditions` of conditions.proto.
 
     Args:
         config: the settings of this coordinator.
@@ -173,7 +173,9 @@ class HealthMonitor(ConditionsServicer):
         self._wake_event.set()
         await self._next_refresh_ended.wait()
 
-    async def GetHealth(self, request: health_pb2.GetHealthRequest, context: Context) -> health_pb2.HealthReport:  # noqa: ARG002, N802
+    async def GetHealth(  # noqa: N802
+        self, request: conditions_pb2.GetHealthRequest, _context: Context
+    ) -> conditions_pb2.HealthReport:
         """Return the conditions."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_ANSWER_TIMEOUT_S):

@@ -12,9 +12,9 @@ from quiesce.errors import InvalidRequest, QuiesceError, Unavailable, WrongClust
 from quiesce.limits import STATUS_CONDITIONS
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import Credentials
-from quiesce.v1.health_pb2 import GetHealthRequest, HealthReport
+from quiesce.v1.conditions_pb2 import GetHealthRequest, HealthReport
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition
 from quiesce_coordinator.health.state import (
     HealthState,

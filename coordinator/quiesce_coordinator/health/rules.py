@@ -16,9 +16,9 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.text import DAY_MS, format_age, format_duration, format_size, format_time
-from quiesce.v1.health_pb2 import CoordinatorStatus
+from quiesce.v1.conditions_pb2 import CoordinatorStatus
 from quiesce.v1.node_pb2 import SERVING_STATE_SERVING, NodeStatus, SpaceHolder
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from quiesce_coordinator.health.standby_rules import check_demotion, check_expected_standbys, check_standby

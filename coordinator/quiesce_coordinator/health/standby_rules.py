@@ -6,8 +6,8 @@ from collections.abc import Iterator
 
 from quiesce import reasons
 from quiesce.text import format_duration, format_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY
-from quiesce.v1.health_pb2 import StandbyStatus
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY
+from quiesce.v1.conditions_pb2 import StandbyStatus
 from quiesce_coordinator.cluster_state.standbys import MAX_SILENCE_MS
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.conditions import ConditionKind as Kind

@@ -14,12 +14,12 @@ from quiesce.client.admin import AsyncAdmin
 from quiesce.errors import NoAnswer, NotAuthenticated, QuiesceError, Unavailable, WrongCluster
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus, StandbyStatus
-from quiesce.v1.job_pb2 import Job
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.conditions_pb2 import ArchiveStatus, CoordinatorStatus, StandbyStatus
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_AWAITING_RESTORE, ClusterLevel, Member, NodeStatus
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.results import UpkeepResults
 

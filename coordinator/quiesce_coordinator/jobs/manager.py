@@ -22,7 +22,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest, JobTakenOver, QuiesceError, Unavailable, WrongCluster, is_error
 from quiesce.limits import REQUEST_ID_CHARACTERS
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind
+from quiesce.v1.jobs_pb2 import JOB_KIND_UNSPECIFIED, JOB_STATE_RUNNING, Job, JobKind
 from quiesce_coordinator.cluster_state.documents import StoredDocument, retry_on_conflict
 from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.cluster_state.leadership import Leadership

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce.v1.job_pb2 import Job, StepProgress
+from quiesce.v1.jobs_pb2 import Job, StepProgress
 from quiesce_core.base.rates import RateEstimator
 
 

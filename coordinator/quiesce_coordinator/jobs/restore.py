@@ -23,7 +23,7 @@ from quiesce.v1.node_pb2 import (
     RestorePlan,
     RestoreProgress,
 )
-from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_coordinator.jobs.restore_texts import describe_partial_cluster, format_finish_command
 from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quiesce import reasons
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, QuiesceError, UnfitValue
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, Job, JobError
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, Job, JobError
 
 # These errors may quote values of records.
 _RECORD_ERRORS = (ConstraintViolated, DuplicateKey, InvalidDocument, UnfitValue)

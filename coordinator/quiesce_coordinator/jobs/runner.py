@@ -13,7 +13,7 @@ import structlog
 
 from quiesce.errors import DeadlineExceeded, JobTakenOver, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import Job, JobState, StepProgress
+from quiesce.v1.jobs_pb2 import Job, JobState, StepProgress
 from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import JobStore, is_running

@@ -10,8 +10,8 @@ from functools import partial
 from zoneinfo import ZoneInfo
 
 from quiesce.text import DAY_MS, format_time
-from quiesce.v1.change_pb2 import Replication
-from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce.v1.changes_pb2 import Replication
+from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.policies.spec import build_schedule, list_repository_names
 from quiesce_coordinator.policies.timetable import (
     CancelRun,

@@ -14,7 +14,7 @@ from zoneinfo import ZoneInfo
 
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.text import DAY_MS
-from quiesce.v1.policy_pb2 import PolicySpec, RetentionRules
+from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules
 from quiesce.v1.retention_pb2 import RetentionDecision
 
 # The clocks of a cluster and its coordinator may differ by this much. A later time of a snapshot is in the future.

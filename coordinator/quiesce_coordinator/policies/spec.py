@@ -14,8 +14,8 @@ from google.protobuf import json_format
 
 from quiesce.errors import InvalidRequest
 from quiesce.text import DAY_MS, format_exact_duration
-from quiesce.v1 import backup_pb2, policy_pb2
-from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce.v1 import backup_job_pb2, policies_pb2
+from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.policies.retention import PERIOD_RULES, keeps_all
 from quiesce_coordinator.policies.timetable import RunRetry, Schedule
 from quiesce_coordinator.policies.timing import Cron, FixedInterval, check_zone
@@ -40,9 +40,9 @@ def normalize_spec(requested: PolicySpec) -> PolicySpec:
         spec.repository = ""
     spec.copy_to[:] = [name or DEFAULT_REPOSITORY for name in spec.copy_to]
     spec.retention.minimum = spec.retention.minimum or 1
-    spec.drain = spec.drain or backup_pb2.DRAIN_AUTO
+    spec.drain = spec.drain or backup_job_pb2.DRAIN_AUTO
     repositories = list_repository_names(spec)
-    if spec.drain not in backup_pb2.Drain.values():
+    if spec.drain not in backup_job_pb2.Drain.values():
         raise InvalidRequest(detail=f"drain is {spec.drain}, a value that this coordinator does not know")
     if not is_policy_name(spec.name):
         detail = f"`{spec.name}` is not a valid policy name; use 1 to 64 letters, digits, `_` and `-`"
@@ -68,16 +68,16 @@ def normalize_spec(requested: PolicySpec) -> PolicySpec:
     return spec
 
 
-def _normalize_schedule(schedule: policy_pb2.Schedule, zone: str, *, retries: int) -> None:
+def _normalize_schedule(schedule: policies_pb2.Schedule, zone: str, *, retries: int) -> None:
     """Complete and check a schedule in place. `zone` and `retries` are defaults."""
     schedule.zone = schedule.zone or zone
     schedule.retry_pause_ms = schedule.retry_pause_ms or 60_000
     if not schedule.HasField("retries"):
         schedule.retries = retries
-    if schedule.overlap not in (policy_pb2.OVERLAP_WAIT, policy_pb2.OVERLAP_CANCEL):
-        schedule.overlap = policy_pb2.OVERLAP_SKIP
-    if schedule.missed != policy_pb2.MISSED_SKIP:
-        schedule.missed = policy_pb2.MISSED_RUN_ONCE
+    if schedule.overlap not in (policies_pb2.OVERLAP_WAIT, policies_pb2.OVERLAP_CANCEL):
+        schedule.overlap = policies_pb2.OVERLAP_SKIP
+    if schedule.missed != policies_pb2.MISSED_SKIP:
+        schedule.missed = policies_pb2.MISSED_RUN_ONCE
     if not schedule.cron and not schedule.every_ms:
         raise InvalidRequest(detail="a schedule needs either a cron expression or an interval")
     if schedule.retries > _MAX_RETRIES:
@@ -93,7 +93,7 @@ def _normalize_schedule(schedule: policy_pb2.Schedule, zone: str, *, retries: in
     build_schedule(schedule, "")
 
 
-def build_schedule(schedule: policy_pb2.Schedule, policy_name: str) -> Schedule:
+def build_schedule(schedule: policies_pb2.Schedule, policy_name: str) -> Schedule:
     """Return the schedule for a policy with this name."""
     return Schedule(
         name=policy_name,
@@ -127,7 +127,7 @@ def estimate_retention_ms(spec: PolicySpec, now_ms: int) -> float:
     return max(spec.retention.within_ms, spec.continuous_ms and spec.continuous_ms + interval_ms, *periods_ms)
 
 
-def apply_spec_update(spec: PolicySpec, request: policy_pb2.UpdatePolicyRequest) -> PolicySpec:
+def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyRequest) -> PolicySpec:
     """Return the settings with the changes of a request.
 
     Raises:

@@ -10,7 +10,7 @@ import zlib
 from dataclasses import dataclass, field, replace
 
 from quiesce.text import format_duration
-from quiesce.v1.policy_pb2 import MISSED_RUN_ONCE, MISSED_SKIP, OVERLAP_CANCEL, OVERLAP_SKIP, Missed, Overlap
+from quiesce.v1.policies_pb2 import MISSED_RUN_ONCE, MISSED_SKIP, OVERLAP_CANCEL, OVERLAP_SKIP, Missed, Overlap
 from quiesce_coordinator.policies.timing import Timing
 
 

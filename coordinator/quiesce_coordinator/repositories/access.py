@@ -32,9 +32,9 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.rpc.tls import read_file
-from quiesce.v1 import snapshot_pb2
+from quiesce.v1 import snapshots_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
-from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_coordinator.repositories.known_repositories import KnownRepositories
 from quiesce_coordinator.repositories.threads import BackgroundThreads, run_detached
 from quiesce_coordinator.repositories.waiting import MIN_REPORTED_OUTAGE_S, wait_for_repositories
@@ -123,7 +123,7 @@ class _Inspection(NamedTuple):
     """The protection of a repository, and whether its recovery kits are current."""
 
     protection: Protection
-    kits: snapshot_pb2.KitReceipts
+    kits: snapshots_pb2.KitReceipts
 
 
 class Repositories:
@@ -165,14 +165,14 @@ class Repositories:
 
     async def list_statuses(
         self, names: Iterable[str], copy_routes: Collection[tuple[str, str]]
-    ) -> list[snapshot_pb2.RepositoryStatus]:
+    ) -> list[snapshots_pb2.RepositoryStatus]:
         """Return the states of repositories. `copy_routes` has the addresses of sources and their targets.
 
         Raises:
             QuiesceError: the cluster does not answer.
         """
 
-        async def get_status(name: str) -> snapshot_pb2.RepositoryStatus:
+        async def get_status(name: str) -> snapshots_pb2.RepositoryStatus:
             sources = [source for source, target in copy_routes if target == self.configured[name]]
             return await self.get(name).get_status(name, sources)
 
@@ -365,13 +365,13 @@ class RepositoryHandle:
             return RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
         return None
 
-    async def get_status(self, name: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
+    async def get_status(self, name: str, sources: Sequence[str] = ()) -> snapshots_pb2.RepositoryStatus:
         """Return the expected and the actual protection of a repository, and the error if it is refused.
 
         `sources` are the repositories whose copies it gets. If it is missing, the remedy has their locks.
         """
         expected = self.expected_protection
-        status = snapshot_pb2.RepositoryStatus(name=name, address=self.location, expected=expected.to_message())
+        status = snapshots_pb2.RepositoryStatus(name=name, address=self.location, expected=expected.to_message())
         status.address_with_profile = self.address_with_profile
         try:
             try:
@@ -395,7 +395,7 @@ class RepositoryHandle:
             status.error_fields.update(error.fields)
         return status
 
-    async def add_stored_bytes(self, status: snapshot_pb2.RepositoryStatus) -> None:
+    async def add_stored_bytes(self, status: snapshots_pb2.RepositoryStatus) -> None:
         """Set the size in the status of a repository, unless the listing fails or takes too long."""
         with warn_on_error("the size of a repository is not known", TimeoutError, QuiesceError):
             async with asyncio.timeout(_MEASURE_TIMEOUT_S):
@@ -527,7 +527,7 @@ class RepositoryHandle:
             lambda: self._open(expected).withdraw_snapshot(snapshot_id, reason)
         )
 
-    async def list_snapshots(self) -> list[snapshot_pb2.SnapshotSummary]:
+    async def list_snapshots(self) -> list[snapshots_pb2.SnapshotSummary]:
         """Return the snapshots, oldest first. Those with a damaged manifest come before them."""
 
         def warn_damaged_drill(damage: DamagedObject) -> None:

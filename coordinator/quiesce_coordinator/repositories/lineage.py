@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, DamagedObject, InvalidRequest, UnknownSnapshot
-from quiesce.v1.job_pb2 import Job
+from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, has_diverged
 from quiesce_coordinator.cluster_state.documents import (
     ConfirmedDocumentStore,

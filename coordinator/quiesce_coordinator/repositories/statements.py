@@ -17,9 +17,9 @@ from quiesce.errors import ArchiveDiverged, QuiesceError, is_error, suppress_err
 from quiesce.limits import ARCHIVE_WAIT_S, RECOVERY_S, SNAPSHOT_READ_S
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.text import clock_ms, format_duration, format_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ChangeLogStatus
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, StatementSummary
-from quiesce.v1.recovery_pb2 import ArchiveRange, RecoverRequest
+from quiesce.v1.recovery_job_pb2 import ArchiveRange, RecoverRequest
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.snapshot_records_pb2 import OpenSnapshotDatabaseRequest
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log, is_unchanged_since_promotion

@@ -17,7 +17,7 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryStalled, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
-from quiesce.v1.change_pb2 import Replication
+from quiesce.v1.changes_pb2 import Replication
 from quiesce_coordinator.standby.supervisor import (
     CHECK_SOURCE_KEY,
     StandbySupervisor,

@@ -13,7 +13,7 @@ from typing import TypeVar
 
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.cluster_state.standbys import REPORT_INTERVAL_MS, KnownStandby, StandbyRosterStore
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication, StandbySource
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication, StandbySource
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.lineage import LineageDecisions

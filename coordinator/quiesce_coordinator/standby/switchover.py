@@ -17,9 +17,9 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.indexing import plan_index
 from quiesce.records.changes import ChangePosition, WatchToken, format_statement_id
-from quiesce.v1 import change_pb2, standby_pb2
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING, Database
+from quiesce.v1 import changes_pb2, standby_pb2
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, Database
 from quiesce.v1.standby_pb2 import (
     CancelDemotionRequest,
     DemoteRequest,
@@ -117,11 +117,11 @@ class StandbyService(StandbyServicer):
     async def Demote(self, request: DemoteRequest, context: Context) -> DemoteResponse:
         """Check the lag, and stop the writes. The archiver and the copies bring the demotion to the standby."""
         warnings: list[str] = []
-        if (await self._admin.get_replication()).role == change_pb2.CLUSTER_ROLE_PRIMARY:
+        if (await self._admin.get_replication()).role == changes_pb2.CLUSTER_ROLE_PRIMARY:
             warnings = await self._prepare_demotion(request)
         replication = await self._change_role(ChangeRoleRequest(demote=ChangeRoleRequest.Demotion()))
         self._copier.expedite(ChangePosition.from_message(replication.demoted_at))
-        token = change_pb2.WatchToken(cluster_id=self._client.cluster_id or "", position=replication.demoted_at)
+        token = changes_pb2.WatchToken(cluster_id=self._client.cluster_id or "", position=replication.demoted_at)
         return DemoteResponse(token=token, warnings=warnings[:_MAX_WARNINGS])
 
     async def _prepare_demotion(self, request: DemoteRequest) -> list[str]:

@@ -25,7 +25,7 @@ from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, NoLeader, QuiesceError
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
-from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
+from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_coordinator.cluster_state.change_log import fetch_log_end, has_diverged
 from quiesce_coordinator.repositories.waiting import describe_outage, wait_for_repositories
 from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask

@@ -19,7 +19,7 @@ import structlog
 from quiesce.errors import QuiesceError, RepositoryFull, RepositoryMissing, RepositoryUnusable, wrap_errors_after_change
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_exact_duration
-from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
 from quiesce_coordinator.policies.policies import BackupPolicy, RunKind, list_copy_routes
 from quiesce_coordinator.policies.retention import RetentionCandidate, keeps_all, plan_retention

@@ -21,7 +21,7 @@ import structlog
 
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, ClusterRole
 from quiesce_coordinator.cluster_state.documents import DocumentStore, define_json_class
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore

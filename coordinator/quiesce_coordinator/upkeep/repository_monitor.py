@@ -24,8 +24,8 @@ from msgspec.structs import replace
 
 from quiesce.errors import DamagedObject, QuiesceError, RepositoryBusy, RepositoryMissing, RepositoryUnusable
 from quiesce.text import format_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_coordinator.cluster_state.documents import DocumentStore, StoredDocument, define_json_class
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry

@@ -26,9 +26,9 @@ from quiesce.errors import (
     UnknownSnapshot,
     is_error,
 )
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.drill_pb2 import RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL, JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job

@@ -18,8 +18,8 @@ from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, suppress_errors
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
-from quiesce.v1.change_pb2 import ChangeLogStatus
-from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce.v1.changes_pb2 import ChangeLogStatus
+from quiesce.v1.policies_pb2 import PolicySpec
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.cluster_state.leadership import Leadership
 from quiesce_coordinator.jobs.scratch import ScratchDirectory

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
+from quiesce.v1.conditions_pb2 import ArchivePeriod, ArchiveStatus, ChangeHistogram
 from quiesce_coordinator.repositories.lineage import WindowMark
 from quiesce_core.repository.archive.archive_format import MINUTE_MS
 from quiesce_core.repository.archive.lineage_rule import TimelineEnd

@@ -1,4 +1,4 @@
-//! Encodes the effect of a write as a message `Change` (proto/quiesce/v1/change.proto).
+//! Encodes the effect of a write as a message `Change` (proto/quiesce/v1/changes.proto).
 //!
 //! Every replica does this for every write. The bytes are those of a deterministic Protocol Buffers
 //! encoder, and must stay so: replicas compare the sizes of their change logs.

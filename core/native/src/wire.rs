@@ -1,4 +1,4 @@
-//! Reads and writes records in the encoding of `ScanResponse` (proto/quiesce/v1/record.proto),
+//! Reads and writes records in the encoding of `ScanResponse` (proto/quiesce/v1/records.proto),
 //! without an object for each record.
 //!
 //! Encoded messages can be concatenated, so records can follow other fields that were encoded

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from quiesce import reasons
 from quiesce.errors import NotApplied
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 
 
 def build_read_only_error(replication: Replication) -> NotApplied:

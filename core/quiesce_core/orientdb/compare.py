@@ -11,8 +11,8 @@ from pathlib import Path
 
 from quiesce.errors import InvalidRequest
 from quiesce.records.schema import load_time_zone
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.orientdb.dates import DateConverter
 from quiesce_core.orientdb.links import LinkTypeAnnotator
 from quiesce_core.orientdb.reader import ExportReader

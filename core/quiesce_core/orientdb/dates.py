@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import Any
 
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import maybe_dated
 from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json

@@ -20,7 +20,7 @@ from quiesce import reasons
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     Database,
     IndexDefinition,

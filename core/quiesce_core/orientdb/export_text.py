@@ -17,8 +17,8 @@ import msgspec
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
-from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_core._native import remove_invalid_keys
 from quiesce_core.orientdb.export_selection import add_admin_security, select_for_export
 from quiesce_core.orientdb.json_text import (

@@ -11,7 +11,7 @@ from pathlib import Path
 from quiesce.errors import QuiesceError
 from quiesce.records.types import MAX_CLUSTER_ID
 from quiesce.text import format_amount
-from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
+from quiesce.v1.records_pb2 import Record, RecordKind, ScanResponse
 from quiesce_core._native import RecordTexts, reserved_key_error
 from quiesce_core.orientdb.export_file import ExportFile, ExportStream
 from quiesce_core.orientdb.export_text import ENGINE_RECORD_STUBS, ExportLayout, format_record

@@ -15,7 +15,7 @@ from typing import Any
 from quiesce.records.schema import Schema
 from quiesce.records.shapes import SHAPE_SEPARATOR, format_list_shape, format_map_shape, parse_field_types
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.v1.database_pb2 import ClassDefinition, Database, PropertyDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, PropertyDefinition
 from quiesce_core._native import KnownRecords, maybe_untyped_links
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo

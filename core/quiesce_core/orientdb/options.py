@@ -171,7 +171,7 @@ def _parse_on_error(text: str) -> OnError:
 class ImportOptions:
     """The options of an import. The defaults import the whole file as a new database. Names are not case-sensitive.
 
-    If a caller of a coordinator must be able to set an option, `ImportSettings` in orientdb.proto has it too.
+    If a caller of a coordinator must be able to set an option, `ImportSettings` in orientdb_files.proto has it too.
     """
 
     merge: bool = declare_option(False, "merge", "Add the records to an existing database.")

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, NoReturn
 import msgspec
 
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import reserved_key_error
 from quiesce_core.orientdb.json_text import unmask_unsafe_byte_fields
 from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid

@@ -15,7 +15,7 @@ import msgspec
 
 from quiesce.records.schema import Schema
 from quiesce.records.types import MAX_CLUSTER_ID
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
 
 T = TypeVar("T")

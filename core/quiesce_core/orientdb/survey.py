@@ -18,7 +18,7 @@ from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce_core._native import KnownRecords
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.options import ImportOptions, is_class_selected, is_cluster_selected

@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict
 
 from quiesce.records.shapes import parse_field_types
 from quiesce.records.types import ENGINE_CLUSTERS
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition
 from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
 
 AnyRecord = TypeVar("AnyRecord")

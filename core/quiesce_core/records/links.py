@@ -12,7 +12,7 @@ import msgspec
 
 from quiesce.records.schema import Schema
 from quiesce.records.shapes import Shape, parse_field_shape, parse_field_types
-from quiesce.v1.database_pb2 import ClassDefinition, Database
+from quiesce.v1.databases_pb2 import ClassDefinition, Database
 from quiesce_core._native import remove_invalid_keys
 from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge
 from quiesce.limits import MEBIBYTE, RECORD_BYTES
-from quiesce.v1.record_pb2 import Fill, Operation, RecordKind
+from quiesce.v1.records_pb2 import Fill, Operation, RecordKind
 
 if TYPE_CHECKING:
     from quiesce.client import AsyncClient

@@ -13,7 +13,7 @@ from typing import Protocol, TypeVar
 from quiesce.errors import QuiesceError
 from quiesce.records.point_database import PointDatabase
 from quiesce.records.types import MAX_CLUSTER_ID
-from quiesce.v1.record_pb2 import ScanResponse
+from quiesce.v1.records_pb2 import ScanResponse
 
 Writer = TypeVar("Writer")
 

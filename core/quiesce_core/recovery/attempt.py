@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
-from quiesce.v1.recovery_pb2 import PartChanges
+from quiesce.v1.recovery_job_pb2 import PartChanges
 
 
 @dataclass

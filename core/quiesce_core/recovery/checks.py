@@ -15,7 +15,7 @@ from quiesce.indexing import build_index_entries, decode_key, plan_index
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, RECORD_BYTES, RECOVERY_KEY_HANDOVERS, STORED_KEYS_WORK
 from quiesce.records import RID, RecordKind
 from quiesce.unicode import to_lower_case
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_REVERT
+from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RECORD_ACTION_REVERT
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import Obstacles, PlannedChange, PlanRules
 from quiesce_core.recovery.vertices import MutableVertex

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
 from quiesce.unicode import to_upper_case
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     Database,
     DatabaseState,
     IndexDefinition,
@@ -26,7 +26,7 @@ from quiesce.v1.database_pb2 import (
     SetKeyOwnersRequest,
     UsedIds,
 )
-from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.records.loader import BATCH_RECORDS, WRITE_TIMEOUT_S, RecordTuple, load_records

@@ -18,7 +18,7 @@ from quiesce.records.schema import Schema
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.point_queries import PointView
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.records.differences import Difference, diff_schemas, pair_records
 from quiesce_core.recovery.fields import compare_fields, diff_bodies
 

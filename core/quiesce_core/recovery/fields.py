@@ -17,7 +17,7 @@ from quiesce.errors import InvalidDocument
 from quiesce.records import RawRecord, RecordKind, decode_document, encode_columns
 from quiesce.records.shapes import SHAPE_SEPARATOR
 from quiesce.v1.history_pb2 import RecordVersion
-from quiesce.v1.recovery_pb2 import PlannedRecord
+from quiesce.v1.recovery_job_pb2 import PlannedRecord
 from quiesce_core.records.differences import Difference, diff_documents
 
 _FIELD_TYPES = "@fieldTypes"

@@ -12,8 +12,8 @@ from collections.abc import Iterable
 from quiesce.client import AsyncClient
 from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import UnknownDatabase
-from quiesce.v1.database_pb2 import Database, DatabaseState
-from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport, WholeDatabaseReport
+from quiesce.v1.databases_pb2 import Database, DatabaseState
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport, WholeDatabaseReport
 
 _HIDDEN_PREFIX = f"${RECOVERY_ID_PREFIX}"
 

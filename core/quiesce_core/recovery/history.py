@@ -18,7 +18,7 @@ from quiesce.limits import HISTORY_ENTRIES, HISTORY_NAMES
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import format_statement_ids
 from quiesce.text import format_time
-from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse, RecordVersion, StatementSummary
 from quiesce_core.recovery.fields import FieldDifference, add_field_changes, compare_fields
 from quiesce_core.recovery.versions import RecordReplay, is_link_change

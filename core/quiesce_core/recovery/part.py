@@ -28,8 +28,8 @@ from quiesce.records.point_database import PointDatabase
 from quiesce.records.schema import Schema
 from quiesce.sql.point_queries import PointView
 from quiesce.text import format_amount
-from quiesce.v1.database_pb2 import SchemaChange
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.databases_pb2 import SchemaChange
+from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_CONFLICT,
     RECORD_ACTION_DELETE,
     RECORD_ACTION_OMIT,

@@ -10,7 +10,14 @@ from collections.abc import Collection, Iterable
 
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import AddRecordCluster, ClassDefinition, Database, RecordCluster, ReserveIds, SchemaChange
+from quiesce.v1.databases_pb2 import (
+    AddRecordCluster,
+    ClassDefinition,
+    Database,
+    RecordCluster,
+    ReserveIds,
+    SchemaChange,
+)
 from quiesce_core.schema.changes import change_schema
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.snapshot.lineage import Lineage

@@ -29,7 +29,7 @@ from typing import NamedTuple
 
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_OVERWRITE,
     ON_CONFLICT_SKIP,
     RECORD_ACTION_CONFLICT,

@@ -21,7 +21,7 @@ from quiesce.sql.formatting import quote_identifier_or_keyword
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.point_queries import PointView
 from quiesce.unicode import to_lower_case
-from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
+from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, RecoverySelection
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import LinkTask, PlanRules, RecordTask, Stage
 from quiesce_core.recovery.vertices import MutableVertex, is_record_id, list_link_targets

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from quiesce.records import RID, RawRecord
-from quiesce.v1.change_pb2 import ClusterChange, FieldLinks
+from quiesce.v1.changes_pb2 import ClusterChange, FieldLinks
 from quiesce_core.recovery.fields import StoredField, compare_fields, read_fields, replace_fields
 from quiesce_core.recovery.planning import LinkTask, RecordTask, Reversal
 from quiesce_core.recovery.undo_ids import is_recovery, is_undo

@@ -21,8 +21,8 @@ from quiesce.limits import UNDO_OTHER_RECORDS
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.point_queries import PointView
-from quiesce.v1.change_pb2 import Change
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.changes_pb2 import Change
+from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_PUT_BACK,
     RECORD_ACTION_WRITTEN_SINCE,
     ArchiveRange,

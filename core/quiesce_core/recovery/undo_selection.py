@@ -11,7 +11,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.limits import UNDO_STATEMENTS
 from quiesce.records.changes import format_statement_id, format_statement_ids
 from quiesce.v1.history_pb2 import GetHistoryRequest
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_OVERWRITE,
     ON_CONFLICT_SKIP,
     ArchiveRange,

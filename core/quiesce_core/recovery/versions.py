@@ -5,7 +5,7 @@ from __future__ import annotations
 from quiesce import reasons
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.records.changes import LINK_CHANGE_KIND, apply_link_change, get_link_change
-from quiesce.v1.change_pb2 import ClusterChange
+from quiesce.v1.changes_pb2 import ClusterChange
 
 
 class RecordReplay:

@@ -16,7 +16,7 @@ from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.expressions.graph import can_hold_edges
 from quiesce.sql.reads.traversal import find_links
 from quiesce.unicode import to_lower_case
-from quiesce.v1.record_pb2 import VertexMerge
+from quiesce.v1.records_pb2 import VertexMerge
 from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
 
 OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}

@@ -22,7 +22,7 @@ from quiesce.client.watch import RawWatchedRecord
 from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.text import format_size
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_RELINK, RecordAction
+from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RecordAction
 from quiesce_core.recovery.planning import (
     LaterWrites,
     LinkTask,

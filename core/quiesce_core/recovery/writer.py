@@ -38,8 +38,8 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
 from quiesce.records import RID, LinkBag, RawRecord, RecordKind, delete, expect
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1 import record_pb2
-from quiesce.v1.recovery_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
+from quiesce.v1 import records_pb2
+from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
@@ -80,7 +80,7 @@ class LiveDatabase:
         self.last_read_index = 0
         self._unrecorded_undoes = undoes
 
-    async def write(self, operations: Sequence[record_pb2.Operation]) -> None:
+    async def write(self, operations: Sequence[records_pb2.Operation]) -> None:
         """Apply one write of the statement. Raises the errors of `AsyncDatabase.write`."""
         await self.client.raw.write(
             self.schema.name,
@@ -263,10 +263,10 @@ class PartWriter:
                 deletion.delete.unsafe = True
                 operations.append(deletion)
                 continue
-            put = record_pb2.Put(
+            put = records_pb2.Put(
                 cluster=after.rid.cluster,
                 position=after.rid.position,
-                kind=record_pb2.RecordKind.ValueType(after.kind),
+                kind=records_pb2.RecordKind.ValueType(after.kind),
                 body=after.body,
                 expected_version=0 if before is None else before.version,
                 min_version=max(
@@ -276,7 +276,7 @@ class PartWriter:
             )
             if before is not None and rid in self._busy_vertices:
                 self._convert_to_merge(put, before, after, only_links=action == RECORD_ACTION_RELINK)
-            operations.append(record_pb2.Operation(put=put))
+            operations.append(records_pb2.Operation(put=put))
         hit_failpoint("recovery.part.write.before")
         try:
             await self._live.write(operations)
@@ -304,7 +304,7 @@ class PartWriter:
         )
         self._attempted_versions = versions
 
-    def _convert_to_merge(self, put: record_pb2.Put, before: RawRecord, after: RawRecord, *, only_links: bool) -> None:
+    def _convert_to_merge(self, put: records_pb2.Put, before: RawRecord, after: RawRecord, *, only_links: bool) -> None:
         """Let a put keep the edges that its vertex gains or loses meanwhile, if a merge can express the change."""
         graph = self._rules.graph
         old = MutableVertex(before, graph)

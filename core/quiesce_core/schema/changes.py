@@ -18,7 +18,7 @@ from quiesce.limits import DEFINITION_BYTES, PATTERN_BYTES
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS, MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.unicode import is_printable, strip_spaces, to_lower_case, to_upper_case
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     AddRecordCluster,
     AlterClass,
     AlterProperty,

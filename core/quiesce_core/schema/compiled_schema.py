@@ -16,7 +16,7 @@ from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan
 from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
 from quiesce_core.schema.changes import collect_ancestors, measure_definition_bytes
 from quiesce_core.schema.constraints import Constraint, compile_constraints

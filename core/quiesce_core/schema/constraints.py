@@ -21,7 +21,7 @@ from quiesce.unicode import (
     to_ascii_digits,
     to_upper_case,
 )
-from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition
 from quiesce_core._native import Pattern
 from quiesce_core.schema.bodies import decode_fully, decode_outline
 from quiesce_core.schema.patterns import compile_pattern

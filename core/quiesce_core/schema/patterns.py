@@ -16,7 +16,7 @@ from functools import lru_cache
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
 from quiesce.unicode import format_short_repr
-from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, SchemaChange
 from quiesce_core._native import Pattern, build_pattern
 
 __all__ = ["build_pattern", "check_pattern_steps", "compile_pattern", "list_class_patterns", "list_new_patterns"]

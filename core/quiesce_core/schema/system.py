@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     CreateProperty,
     IndexDefinition,

@@ -19,7 +19,7 @@ from msgspec import Raw
 from quiesce.errors import BatchTooLarge, InvalidDocument
 from quiesce.indexing import MAX_ENTRIES, IndexPlan, InvalidKeyValue, KeyField, list_key_columns
 from quiesce.limits import RECORD_KEYS_WORK, STORED_KEYS_WORK, WRITE_WORK
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, SchemaChange
 from quiesce_core.schema.bodies import FieldReader
 from quiesce_core.schema.constraints import Constraint
 

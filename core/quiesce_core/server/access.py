@@ -73,17 +73,18 @@ from quiesce.v1.access_pb2 import (
     ROLE_WRITER,
     Right,
     Role,
-    User,
     audit_rule,
     repairs_cluster,
     right,
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS, AuditChain, AuditEntry
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.policy_pb2 import CreatePolicyRequest, UpdatePolicyRequest
-from quiesce.v1.record_pb2 import CombineRequest
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.drill_job_pb2 import Assertion
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.policies_pb2 import CreatePolicyRequest, UpdatePolicyRequest
+from quiesce.v1.records_pb2 import CombineRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.audit_subjects import describe_request
 from quiesce_core.server.audit_trail import AuditTrail

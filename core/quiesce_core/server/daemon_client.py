@@ -16,7 +16,7 @@ from quiesce.rpc.credentials import Credentials
 from quiesce.rpc.method import ResponseT, RpcCall
 from quiesce.v1 import node_pb2
 from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest
-from quiesce.v1.change_pb2 import (
+from quiesce.v1.changes_pb2 import (
     ApplyChangesRequest,
     ChangeLogStatus,
     ChangeRoleRequest,
@@ -25,7 +25,7 @@ from quiesce.v1.change_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from quiesce.v1.database_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.v1.databases_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.v1.latency_pb2 import GetClientLatencyResponse
 from quiesce.v1.node_pb2 import (
     CheckpointPosition,

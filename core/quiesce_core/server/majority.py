@@ -23,7 +23,7 @@ from quiesce.client.watch import join_fragments
 from quiesce.errors import DeadlineExceeded, QuiesceError, is_error
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
-from quiesce.v1.change_pb2 import Change, WatchRequest, WatchResponse
+from quiesce.v1.changes_pb2 import Change, WatchRequest, WatchResponse
 from quiesce_core.base import event_log
 
 # Only as many voters are asked as a majority needs. If they are silent for this long, one more is asked.

@@ -17,10 +17,10 @@ from quiesce.v1.access_pb2 import (
     STANDBY_RULE_POLICIES,
     STANDBY_RULE_REFUSE,
     STANDBY_RULE_USERS,
-    RevokeTokensRequest,
     StandbyRule,
 )
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.users_pb2 import RevokeTokensRequest
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.server.access import get_method_options
 from quiesce_core.server.admission import RequestHook

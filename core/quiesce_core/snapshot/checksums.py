@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.snapshot.pages import CHECKSUM_BYTES, DATABASE_PAGE, PageTable, normalize_database
 
 _MODULUS = 1 << 8 * CHECKSUM_BYTES

@@ -15,13 +15,13 @@ from typing import TYPE_CHECKING
 from quiesce import reasons
 from quiesce.errors import UnknownSnapshot
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS, Ancestor, Manifest, SnapshotState, Takeover
 
 if TYPE_CHECKING:
     from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
-    from quiesce.v1.snapshot_pb2 import SnapshotSummary
     from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
+    from quiesce.v1.snapshots_pb2 import SnapshotSummary
 
 # Selects by id alone, because the id of one cluster may be the name of another.
 _ID_PREFIX = "id:"

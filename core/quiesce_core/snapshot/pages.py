@@ -22,7 +22,7 @@ from blake3 import blake3
 from google.protobuf import json_format
 
 from quiesce import reasons
-from quiesce.v1.database_pb2 import Database, DatabaseState, IdAllocation
+from quiesce.v1.databases_pb2 import Database, DatabaseState, IdAllocation
 from quiesce_core.snapshot.containers import MAX_PACK_BYTES, MAX_SEGMENT_BYTES, MalformedObject, decompress_frame
 
 # A page is an aligned range of this many positions in one record cluster.

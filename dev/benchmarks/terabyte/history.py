@@ -19,8 +19,8 @@ from dev.harness.archives import START_MS, make_change
 from dev.harness.reference_segments import encode_segments
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.change_pb2 import Change, LogEvent
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.changes_pb2 import Change, LogEvent
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.archive import archive_format

@@ -25,7 +25,7 @@ from dev.benchmarks.terabyte.history import CLUSTER_ID, DATABASE, POLICY, ModelS
 from dev.benchmarks.terabyte.store import CountingStore
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
-from quiesce.v1.policy_pb2 import PolicySpec, RetentionRules, Schedule
+from quiesce.v1.policies_pb2 import PolicySpec, RetentionRules, Schedule
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_coordinator.health.monitor import ARCHIVE_PROBE_INTERVAL_S
 from quiesce_coordinator.upkeep import pruner

@@ -6,7 +6,7 @@ from __future__ import annotations
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES, AUDIT_USER_ENTRIES
 from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context

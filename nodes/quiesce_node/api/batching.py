@@ -19,7 +19,7 @@ import structlog
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ReadTooLarge, Scope
 from quiesce.limits import BATCHED_REQUESTS, BATCHED_RESPONSE_BYTES, OPEN_BATCHED_REQUESTS
-from quiesce.v1.record_pb2 import (
+from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_LINEARIZABLE,
     READ_CONSISTENCY_STALE,
     CombineRequest,

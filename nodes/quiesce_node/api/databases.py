@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 from quiesce.errors import BatchTooLarge, InvalidRequest, UnknownDatabase
 from quiesce.limits import BATCH_OPERATIONS, REQUEST_ID_CHARACTERS
-from quiesce.v1 import database_pb2, database_pb2_grpc, record_pb2
+from quiesce.v1 import databases_pb2, databases_pb2_grpc, records_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
 from quiesce_core.schema.patterns import check_pattern_steps, list_new_patterns
 from quiesce_core.schema.system import SYSTEM
@@ -31,7 +31,7 @@ from quiesce_node.serving.proposals import Proposer
 _PATTERN_THREADS = 2
 
 
-class DatabasesService(database_pb2_grpc.DatabasesServicer):
+class DatabasesService(databases_pb2_grpc.DatabasesServicer):
     """Reads and changes databases and their schema. Changes need the leader."""
 
     def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, scheduler: ReadScheduler) -> None:
@@ -41,7 +41,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         self._proposals = proposals
         self._pattern_checks = calls.create_pool("pattern_checks", _PATTERN_THREADS)
 
-    async def Create(self, request: database_pb2.CreateDatabaseRequest, context: Context) -> database_pb2.Database:
+    async def Create(self, request: databases_pb2.CreateDatabaseRequest, context: Context) -> databases_pb2.Database:
         """Propose a new database."""
         validate_database_name(request.name)
         if len(request.request_id) > REQUEST_ID_CHARACTERS:
@@ -52,15 +52,15 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         return strip_definition_if_too_large(created, get_max_response_bytes(request))
 
     async def Drop(
-        self, request: database_pb2.DropDatabaseRequest, context: Context
-    ) -> database_pb2.DropDatabaseResponse:
+        self, request: databases_pb2.DropDatabaseRequest, context: Context
+    ) -> databases_pb2.DropDatabaseResponse:
         """Propose the removal of a database."""
         validate_database_name(request.name)
         timeout_s = self._calls.admit_change(context, request)
         await self._proposals.propose(timeout_s=timeout_s, drop_database=request)
-        return database_pb2.DropDatabaseResponse()
+        return databases_pb2.DropDatabaseResponse()
 
-    async def AlterSchema(self, request: database_pb2.AlterSchemaRequest, context: Context) -> database_pb2.Database:
+    async def AlterSchema(self, request: databases_pb2.AlterSchemaRequest, context: Context) -> databases_pb2.Database:
         """Propose changes of a schema. Either all of them take effect, or none. `IndexBuilder` fills large ones."""
         validate_alter_request(request)
         limit = get_max_response_bytes(request)
@@ -75,7 +75,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         # This node may not know a new database yet. The state machine does.
         with (
             contextlib.suppress(UnknownDatabase),
-            await self._reads.open_view(record_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
+            await self._reads.open_view(records_pb2.READ_CONSISTENCY_STALE, timeout_s) as view,
         ):
             async with self._scheduler.run_inline(view):
                 in_steps = needs_stepwise_index_build(request, view)
@@ -85,7 +85,7 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         )
         return strip_definition_if_too_large(outcome.database, limit)
 
-    async def Publish(self, request: database_pb2.PublishDatabaseRequest, context: Context) -> database_pb2.Database:
+    async def Publish(self, request: databases_pb2.PublishDatabaseRequest, context: Context) -> databases_pb2.Database:
         """Propose that the import of a database is complete."""
         validate_database_name(request.name)
         limit = get_max_response_bytes(request)
@@ -96,30 +96,30 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
         )
 
     async def SetKeyOwners(
-        self, request: database_pb2.SetKeyOwnersRequest, context: Context
-    ) -> database_pb2.SetKeyOwnersResponse:
+        self, request: databases_pb2.SetKeyOwnersRequest, context: Context
+    ) -> databases_pb2.SetKeyOwnersResponse:
         """Propose the owners of keys in a database that is being recovered."""
         if len(request.owners) > BATCH_OPERATIONS:
             raise BatchTooLarge(size=len(request.owners), unit="keys", limit=BATCH_OPERATIONS)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), set_key_owners=request)
-        return database_pb2.SetKeyOwnersResponse()
+        return databases_pb2.SetKeyOwnersResponse()
 
     async def PublishRecovered(
-        self, request: database_pb2.PublishRecoveredRequest, context: Context
-    ) -> database_pb2.PublishRecoveredResponse:
+        self, request: databases_pb2.PublishRecoveredRequest, context: Context
+    ) -> databases_pb2.PublishRecoveredResponse:
         """Propose that the recovery of a database is complete."""
         validate_used_ids(request.source)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), publish_recovered=request)
-        return database_pb2.PublishRecoveredResponse()
+        return databases_pb2.PublishRecoveredResponse()
 
     async def List(
-        self, request: database_pb2.ListDatabasesRequest, context: Context
-    ) -> database_pb2.ListDatabasesResponse:
+        self, request: databases_pb2.ListDatabasesRequest, context: Context
+    ) -> databases_pb2.ListDatabasesResponse:
         """List the databases of the caller."""
         async with self._calls.admit_read(context) as timeout_s:
             # The list of all databases includes `system`, and the coordinator needs it in every role.
             with await self._reads.open_view(
-                record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=not request.all
+                records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=not request.all
             ) as view:
                 async with self._scheduler.run_inline(view):
                     listed = (
@@ -127,22 +127,22 @@ class DatabasesService(database_pb2_grpc.DatabasesServicer):
                     )
                     visible = filter_visible_databases(CALLER.get(), listed)
                 databases, token = paginate(request, visible, lambda database: database.name)
-                return database_pb2.ListDatabasesResponse(databases=databases, next_page_token=token)
+                return databases_pb2.ListDatabasesResponse(databases=databases, next_page_token=token)
 
-    async def Get(self, request: database_pb2.GetDatabaseRequest, context: Context) -> database_pb2.Database:
+    async def Get(self, request: databases_pb2.GetDatabaseRequest, context: Context) -> databases_pb2.Database:
         """Return one database, even if it is being imported."""
         validate_database_name(request.name)
         async with self._calls.admit_read(context) as timeout_s:
             with await self._reads.open_view(
-                record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=request.name != SYSTEM
+                records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s, for_user_data=request.name != SYSTEM
             ) as view:
                 async with self._scheduler.run_inline(view):
                     return view.get_database(request.name)
 
 
 def filter_visible_databases(
-    caller: Caller | None, databases: Iterable[database_pb2.Database]
-) -> list[database_pb2.Database]:
+    caller: Caller | None, databases: Iterable[databases_pb2.Database]
+) -> list[databases_pb2.Database]:
     """Return the databases that a caller may see. Those who only manage backups see no definitions."""
     if caller is None:
         return list(databases)
@@ -152,7 +152,7 @@ def filter_visible_databases(
     return [_strip_to_record_counts(database) for database in visible] if RIGHT_MONITOR in caller.rights else []
 
 
-def _strip_to_record_counts(database: database_pb2.Database) -> database_pb2.Database:
+def _strip_to_record_counts(database: databases_pb2.Database) -> databases_pb2.Database:
     """Return a database without its definition, but with the number of its records."""
     stripped = strip_definition_if_too_large(database, 0)
     for cluster in database.clusters:
@@ -160,14 +160,14 @@ def _strip_to_record_counts(database: database_pb2.Database) -> database_pb2.Dat
     return stripped
 
 
-def strip_definition_if_too_large(database: database_pb2.Database, limit_bytes: int) -> database_pb2.Database:
+def strip_definition_if_too_large(database: databases_pb2.Database, limit_bytes: int) -> databases_pb2.Database:
     """Return a database, without its definition if it has more than `limit_bytes` bytes.
 
     It is for responses that must not fail, because the request has already taken effect.
     """
     if database.ByteSize() <= limit_bytes:
         return database
-    return database_pb2.Database(
+    return databases_pb2.Database(
         name=database.name,
         id=database.id,
         state=database.state,
@@ -176,5 +176,5 @@ def strip_definition_if_too_large(database: database_pb2.Database, limit_bytes: 
     )
 
 
-def _is_listed_by_default(database: database_pb2.Database) -> bool:
-    return database.name != SYSTEM and database.state != database_pb2.DATABASE_STATE_IMPORTING
+def _is_listed_by_default(database: databases_pb2.Database) -> bool:
+    return database.name != SYSTEM and database.state != databases_pb2.DATABASE_STATE_IMPORTING

@@ -19,8 +19,8 @@ import structlog
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, ReadTooLarge, is_error
 from quiesce.limits import LARGE_RESPONSES, READ_PROCESSOR_S, READ_RESPONSE_BYTES
-from quiesce.v1 import database_pb2, record_pb2, record_pb2_grpc
-from quiesce.v1.change_pb2 import WatchToken
+from quiesce.v1 import databases_pb2, records_pb2, records_pb2_grpc
+from quiesce.v1.changes_pb2 import WatchToken
 from quiesce_core.server.access import CALLER, Authorizer
 from quiesce_core.server.admission import get_max_response_bytes
 from quiesce_core.server.calls import Context
@@ -56,11 +56,11 @@ _INLINE_BYTES = 256 << 10
 # The tag and the length of a field in a message.
 _FIELD_BYTES = 6
 _log = structlog.get_logger("records")
-Request = TypeVar("Request", record_pb2.GetRequest, record_pb2.LookupRequest, record_pb2.ReadRangesRequest)
+Request = TypeVar("Request", records_pb2.GetRequest, records_pb2.LookupRequest, records_pb2.ReadRangesRequest)
 Response = TypeVar("Response")
 
 
-class RecordsService(record_pb2_grpc.RecordsServicer):
+class RecordsService(records_pb2_grpc.RecordsServicer):
     """Reads work on every node whose gate admits them; writes need the leader."""
 
     def __init__(
@@ -93,26 +93,26 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             lookup=self.execute_lookup,
         )
 
-    async def Get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
+    async def Get(self, request: records_pb2.GetRequest, context: Context) -> records_pb2.GetResponse:
         """Read records by id, all at the same log index."""
         with await self._grouper.wait_for_group(request):
             return await self.execute_get(request, context)
 
-    async def Lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
+    async def Lookup(self, request: records_pb2.LookupRequest, context: Context) -> records_pb2.LookupResponse:
         """Read records by the keys of an index."""
         with await self._grouper.wait_for_group(request):
             return await self.execute_lookup(request, context)
 
     async def ReadRanges(
-        self, request: record_pb2.ReadRangesRequest, context: Context
-    ) -> record_pb2.ReadRangesResponse:
+        self, request: records_pb2.ReadRangesRequest, context: Context
+    ) -> records_pb2.ReadRangesResponse:
         """Read one page of the entries in ranges of an index."""
         validate_ranges_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < request.limit <= _INLINE_READS and len(request.ranges) <= _INLINE_READS
             return await self._run_read(context, view, _read_ranges, request, inline=inline)
 
-    async def Scan(self, request: record_pb2.ScanRequest, context: Context) -> None:  # type: ignore[override]
+    async def Scan(self, request: records_pb2.ScanRequest, context: Context) -> None:  # type: ignore[override]
         """Stream records from one view."""
         # Uses `context.write`, because a generator that waits in `yield` for a slow caller could not be cancelled.
         validate_scan_request(request)
@@ -121,7 +121,7 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             responses = generate_scan_responses(view, request, database, self._views.build_watch_token(view))
             await stream_messages(context, view, responses, self._scheduler, self._scan_stall_s)
 
-    async def ScanIndex(self, request: record_pb2.ScanIndexRequest, context: Context) -> None:  # type: ignore[override]
+    async def ScanIndex(self, request: records_pb2.ScanIndexRequest, context: Context) -> None:  # type: ignore[override]
         """Stream the entries of an index from one view."""
         validate_database_name(request.database)
         if not request.index_name:
@@ -132,26 +132,26 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
                 context, view, generate_index_scan_responses(view, request), self._scheduler, self._scan_stall_s
             )
 
-    async def OpenView(self, request: record_pb2.OpenViewRequest, context: Context) -> None:  # type: ignore[override]
+    async def OpenView(self, request: records_pb2.OpenViewRequest, context: Context) -> None:  # type: ignore[override]
         """Keep one state open, for several of the reads above."""
         await self._views.keep_view_open(request, context)
 
     async def Combine(
-        self, request: record_pb2.CombineRequest, context: Context
-    ) -> AsyncIterator[record_pb2.CombineResponse]:
+        self, request: records_pb2.CombineRequest, context: Context
+    ) -> AsyncIterator[records_pb2.CombineResponse]:
         """Execute independent requests at the same time, and yield the answers as they come."""
         with await self._grouper.wait_for_group(request):
             async for response in self._batch_executor.execute(request, context):
                 yield response
 
-    async def Write(self, request: record_pb2.WriteRequest, context: Context) -> record_pb2.WriteResponse:
+    async def Write(self, request: records_pb2.WriteRequest, context: Context) -> records_pb2.WriteResponse:
         """Propose a batch of operations. `writes.admit_call` has already checked the call."""
         with await self._grouper.wait_for_group(request):
             return await self.writes.execute(request, context)
 
     async def OpenSession(
-        self, request: record_pb2.OpenSessionRequest, context: Context
-    ) -> record_pb2.OpenSessionResponse:
+        self, request: records_pb2.OpenSessionRequest, context: Context
+    ) -> records_pb2.OpenSessionResponse:
         """Propose a new session."""
         timeout_s = self._calls.admit_change(context, request)
         caller = CALLER.get()
@@ -160,20 +160,20 @@ class RecordsService(record_pb2_grpc.RecordsServicer):
             await self._proposals.propose(timeout_s=timeout_s, open_session=request, session_owner=owner)
         ).open_session
 
-    async def execute_get(self, request: record_pb2.GetRequest, context: Context) -> record_pb2.GetResponse:
+    async def execute_get(self, request: records_pb2.GetRequest, context: Context) -> records_pb2.GetResponse:
         """Execute a call of `Get`, or such a part of `Combine`."""
         validate_get_request(request)
         async with self._views.acquire_view(request, context) as view:
             return await self._run_read(context, view, _get_records, request, inline=len(request.ids) <= _INLINE_READS)
 
-    async def execute_lookup(self, request: record_pb2.LookupRequest, context: Context) -> record_pb2.LookupResponse:
+    async def execute_lookup(self, request: records_pb2.LookupRequest, context: Context) -> records_pb2.LookupResponse:
         """Execute a call of `Lookup`, or such a part of `Combine`."""
         validate_lookup_request(request)
         async with self._views.acquire_view(request, context) as view:
             inline = 0 < len(request.keys) * request.limit <= _INLINE_READS and request.ByteSize() <= _INLINE_BYTES
             return await self._run_read(context, view, _look_up_keys, request, inline=inline)
 
-    async def _read_scanned_database(self, view: StoreView, name: str) -> database_pb2.Database:
+    async def _read_scanned_database(self, view: StoreView, name: str) -> databases_pb2.Database:
         with close_on_error(view.close):
             async with self._scheduler.run_inline(view):
                 return get_online_database(view, name)
@@ -232,32 +232,32 @@ def _get_response_limit(request: Request) -> int:
     return min(get_max_response_bytes(request), READ_RESPONSE_BYTES)
 
 
-def _get_records(view: StoreView, request: record_pb2.GetRequest, max_bytes: int) -> record_pb2.GetResponse:
+def _get_records(view: StoreView, request: records_pb2.GetRequest, max_bytes: int) -> records_pb2.GetResponse:
     return view.get(request.database, request.ids, max_bytes)
 
 
-def _look_up_keys(view: StoreView, request: record_pb2.LookupRequest, max_bytes: int) -> record_pb2.LookupResponse:
+def _look_up_keys(view: StoreView, request: records_pb2.LookupRequest, max_bytes: int) -> records_pb2.LookupResponse:
     if _has_other_definition(view, request):
-        return record_pb2.LookupResponse(index=view.index)
+        return records_pb2.LookupResponse(index=view.index)
     matches = view.lookup(request.database, request.index_name, request.keys, request.limit, max_bytes)
     if max_bytes < _get_response_limit(request) and is_truncated_by_size(request, matches):
         raise ReadTooLarge(records=len(matches), limit=max_bytes)
-    return record_pb2.LookupResponse(
+    return records_pb2.LookupResponse(
         index=view.index, matches=matches, has_same_definition=bool(request.definition_digest)
     )
 
 
 def _read_ranges(
-    view: StoreView, request: record_pb2.ReadRangesRequest, max_bytes: int
-) -> record_pb2.ReadRangesResponse:
+    view: StoreView, request: records_pb2.ReadRangesRequest, max_bytes: int
+) -> records_pb2.ReadRangesResponse:
     if _has_other_definition(view, request):
-        return record_pb2.ReadRangesResponse(index=view.index)
+        return records_pb2.ReadRangesResponse(index=view.index)
     response = view.read_ranges(request, max_bytes)
     response.has_same_definition = bool(request.definition_digest)
     return response
 
 
-def _has_other_definition(view: StoreView, request: record_pb2.LookupRequest | record_pb2.ReadRangesRequest) -> bool:
+def _has_other_definition(view: StoreView, request: records_pb2.LookupRequest | records_pb2.ReadRangesRequest) -> bool:
     return bool(request.definition_digest) and request.definition_digest != view.get_schema(request.database).digest
 
 
@@ -270,7 +270,7 @@ def _release_after_call_and_thread(slot: Slot, context: Context, thread: Future[
         thread.add_done_callback(lambda _: loop.call_soon_threadsafe(slot.release))
 
 
-def validate_scan_request(request: record_pb2.ScanRequest) -> None:
+def validate_scan_request(request: records_pb2.ScanRequest) -> None:
     """Check the request for a scan.
 
     Raises:
@@ -285,7 +285,7 @@ def validate_scan_request(request: record_pb2.ScanRequest) -> None:
 
 
 def select_clusters_to_scan(
-    view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database
+    view: StoreView, request: records_pb2.ScanRequest, database: databases_pb2.Database
 ) -> list[int]:
     """Return the ids of the record clusters to scan, ascending. Those of a class include its subclasses.
 
@@ -305,8 +305,8 @@ def select_clusters_to_scan(
 
 def generate_scan_responses(
     view: StoreView,
-    request: record_pb2.ScanRequest,
-    database: database_pb2.Database,
+    request: records_pb2.ScanRequest,
+    database: databases_pb2.Database,
     watch_token: WatchToken | None = None,
 ) -> Generator[bytes]:
     """Yield the answers to a scan as encoded ScanResponse messages. There is at least one, even without records.
@@ -315,8 +315,8 @@ def generate_scan_responses(
         MaxResponseBytesExceeded: a record does not fit into the largest message that the caller accepts.
     """
     limit = get_max_response_bytes(request)
-    header = record_pb2.ScanResponse(index=view.index).SerializeToString()
-    opening = record_pb2.ScanResponse(index=view.index, watch_token=watch_token)
+    header = records_pb2.ScanResponse(index=view.index).SerializeToString()
+    opening = records_pb2.ScanResponse(index=view.index, watch_token=watch_token)
     opening.database.CopyFrom(strip_definition_if_too_large(database, limit - opening.ByteSize() - _FIELD_BYTES))
     parts = [opening.SerializeToString()]
     first, count, size = True, 0, len(parts[0])
@@ -343,15 +343,15 @@ def _split_oversized_batches(batches: Iterable[PackedRecords], limit_bytes: int)
         if len(batch.wire) <= limit_bytes:
             yield batch
             continue
-        for record in record_pb2.ScanResponse.FromString(batch.wire).records:
-            wire = record_pb2.ScanResponse(records=[record]).SerializeToString()
+        for record in records_pb2.ScanResponse.FromString(batch.wire).records:
+            wire = records_pb2.ScanResponse(records=[record]).SerializeToString()
             if len(wire) > limit_bytes:
                 raise reasons.max_response_bytes_exceeded(limit=limit_bytes)
             yield PackedRecords(1, wire)
 
 
 def _scan_packed_records(
-    view: StoreView, request: record_pb2.ScanRequest, database: database_pb2.Database
+    view: StoreView, request: records_pb2.ScanRequest, database: databases_pb2.Database
 ) -> Iterator[PackedRecords]:
     after = request.after if request.HasField("after") else None
     records_left = request.limit or None
@@ -368,18 +368,18 @@ def _scan_packed_records(
 
 
 def generate_index_scan_responses(
-    view: StoreView, request: record_pb2.ScanIndexRequest
-) -> Generator[record_pb2.ScanIndexResponse]:
+    view: StoreView, request: records_pb2.ScanIndexRequest
+) -> Generator[records_pb2.ScanIndexResponse]:
     """Yield the answers to a scan of an index. There is at least one."""
     index = view.index
-    message = record_pb2.ScanIndexResponse(index=index)
+    message = records_pb2.ScanIndexResponse(index=index)
     size = 0
     for entry in chain.from_iterable(view.scan_index(request.database, request.index_name)):
         message.entries.append(entry)
         size += len(entry.key) + 16
         if size >= SCAN_RESPONSE_BYTES:
             yield message
-            message, size = record_pb2.ScanIndexResponse(index=index), 0
+            message, size = records_pb2.ScanIndexResponse(index=index), 0
     yield message
 
 

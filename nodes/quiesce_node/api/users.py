@@ -27,9 +27,10 @@ from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, Not
 from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
-from quiesce.v1 import access_pb2, access_pb2_grpc, record_pb2
-from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS, Token, TokenInfo, User
+from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
 from quiesce.v1.peer_pb2 import Account, ChangeAccount
+from quiesce.v1.users_pb2 import Token, TokenInfo, User
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
 from quiesce_core.server.admission import paginate
 from quiesce_core.server.calls import Context, get_forwarded_host, get_peer_host
@@ -109,7 +110,7 @@ class UserTokens:
     async def _catch_up(self, timeout_s: float) -> None:
         """Wait until this node has applied all changes that were acknowledged before this call."""
         started_s = time.monotonic()
-        (await self._reads.open_view(record_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
+        (await self._reads.open_view(records_pb2.READ_CONSISTENCY_LINEARIZABLE, timeout_s)).close()
         self._confirmed_at_s = max(self._confirmed_at_s, started_s)
 
     def _look_up_token(self, token: str) -> Caller | None:
@@ -127,8 +128,8 @@ class UserTokens:
         return None if expires_ms and expires_ms <= clock_ms() else caller
 
 
-class UsersService(access_pb2_grpc.UsersServicer):
-    """Implements `Users` of access.proto."""
+class UsersService(users_pb2_grpc.UsersServicer):
+    """Implements `Users` of users.proto."""
 
     def __init__(self, calls: ClientCalls, tokens: UserTokens, proposals: Proposer, state: ReplicatedState) -> None:
         self._calls = calls
@@ -138,7 +139,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
         self._log_in_delays = LogInDelays(time.monotonic)
         self._hasher = PasswordHasher(calls.admission)
 
-    async def LogIn(self, request: access_pb2.LogInRequest, context: Context) -> Token:
+    async def LogIn(self, request: users_pb2.LogInRequest, context: Context) -> Token:
         """Exchange a password for a token."""
         self._calls.check_cluster_id(context)
         # Only the leader has the latest passwords. Refuse the call before the expensive part.
@@ -155,7 +156,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
                 raise reasons.log_in_failed(user=request.name)
         return await self._add_token(context, request.name, "log-in", LOG_IN_TTL_MS, verified_account=account)
 
-    async def WhoAmI(self, request: access_pb2.WhoAmIRequest, context: Context) -> User:
+    async def WhoAmI(self, request: users_pb2.WhoAmIRequest, context: Context) -> User:
         """Return the user of a token."""
         self._calls.check_cluster_id(context)
         caller = CALLER.get()
@@ -167,7 +168,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
         account = self._state.store.state.accounts.get(caller.name)
         return _hide_token_hashes(account.user) if account is not None else User(name=caller.name)
 
-    async def Create(self, request: access_pb2.CreateUserRequest, context: Context) -> User:
+    async def Create(self, request: users_pb2.CreateUserRequest, context: Context) -> User:
         """Create a user."""
         if _USER_NAME_PATTERN.fullmatch(request.name) is None:
             raise InvalidRequest(
@@ -186,7 +187,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
 
         return await self._change_account(context, request.name, create_account)
 
-    async def Update(self, request: access_pb2.UpdateUserRequest, context: Context) -> User:
+    async def Update(self, request: users_pb2.UpdateUserRequest, context: Context) -> User:
         """Change roles, databases or the lock of a user."""
         fields = set(request.fields.paths)
         if not fields or not fields <= {"roles", "databases", "locked"}:
@@ -200,7 +201,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
 
         return await self._change_account(context, request.name, update_account)
 
-    async def SetPassword(self, request: access_pb2.SetPasswordRequest, context: Context) -> User:
+    async def SetPassword(self, request: users_pb2.SetPasswordRequest, context: Context) -> User:
         """Change a password, and end all tokens of the user."""
         caller, verified_account = CALLER.get(), None
         if caller is not None and caller.name == request.name:
@@ -227,31 +228,31 @@ class UsersService(access_pb2_grpc.UsersServicer):
 
         return await self._change_account(context, request.name, replace_password)
 
-    async def Delete(self, request: access_pb2.DeleteUserRequest, context: Context) -> access_pb2.DeleteUserResponse:
+    async def Delete(self, request: users_pb2.DeleteUserRequest, context: Context) -> users_pb2.DeleteUserResponse:
         """Delete a user."""
         await self._change_account(
             context, request.name, lambda account: _require_account(account, request.name), delete=True
         )
-        return access_pb2.DeleteUserResponse()
+        return users_pb2.DeleteUserResponse()
 
-    async def List(self, request: access_pb2.ListUsersRequest, context: Context) -> access_pb2.ListUsersResponse:
+    async def List(self, request: users_pb2.ListUsersRequest, context: Context) -> users_pb2.ListUsersResponse:
         """Return the users that the caller may manage."""
         self._calls.check_cluster_id(context)
         self._proposals.check_accepts_writes()
         accounts = self._state.store.state.accounts
         all_users = (_hide_token_hashes(accounts[name].user) for name in sorted(accounts))
         users, token = paginate(request, filter(_may_manage, all_users), lambda user: user.name)
-        return access_pb2.ListUsersResponse(users=users, next_page_token=token)
+        return users_pb2.ListUsersResponse(users=users, next_page_token=token)
 
-    async def CreateToken(self, request: access_pb2.CreateTokenRequest, context: Context) -> Token:
+    async def CreateToken(self, request: users_pb2.CreateTokenRequest, context: Context) -> Token:
         """Create a token for a program."""
         if len(request.description) > _DESCRIPTION_CHARACTERS:
             raise InvalidRequest(detail=f"the description has more than {_DESCRIPTION_CHARACTERS} characters")
         return await self._add_token(context, request.user, request.description, request.ttl_ms, verified_account=None)
 
     async def RevokeTokens(
-        self, request: access_pb2.RevokeTokensRequest, context: Context
-    ) -> access_pb2.RevokeTokensResponse:
+        self, request: users_pb2.RevokeTokensRequest, context: Context
+    ) -> users_pb2.RevokeTokensResponse:
         """End tokens."""
         caller, name, revoked_id = CALLER.get(), request.user, request.id
         if not name:
@@ -272,7 +273,7 @@ class UsersService(access_pb2_grpc.UsersServicer):
             return changed
 
         await self._change_account(context, name, remove_tokens)
-        return access_pb2.RevokeTokensResponse()
+        return users_pb2.RevokeTokensResponse()
 
     async def _add_token(
         self, context: Context, name: str, description: str, ttl_ms: int, *, verified_account: Account | None

@@ -26,16 +26,16 @@ from quiesce.limits import (
 from quiesce.records.temporary_ids import is_valid_temporary_id
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.unicode import to_lower_case
-from quiesce.v1 import database_pb2, record_pb2
+from quiesce.v1 import databases_pb2, records_pb2
 from quiesce_core._native import created_sizes
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_node.state.commands import encode_rejecting_unknown_fields
 from quiesce_node.store import StoreView
 
-_KINDS = (record_pb2.RECORD_KIND_DOCUMENT, record_pb2.RECORD_KIND_BLOB)
+_KINDS = (records_pb2.RECORD_KIND_DOCUMENT, records_pb2.RECORD_KIND_BLOB)
 # The preserved sections that an export interprets. It copies the others.
 _SECTION_TYPES = {"schema": dict[str, msgspec.Raw], "indexes": dict[str, msgspec.Raw], "flatRecords": list[str]}
-_INDEXED_BY = frozenset(database_pb2.IndexField.By.values())
+_INDEXED_BY = frozenset(databases_pb2.IndexField.By.values())
 
 
 def validate_database_name(name: str) -> None:
@@ -48,7 +48,7 @@ def validate_database_name(name: str) -> None:
         raise InvalidRequest(detail="the database name is missing")
 
 
-def validate_alter_request(request: database_pb2.AlterSchemaRequest) -> None:
+def validate_alter_request(request: databases_pb2.AlterSchemaRequest) -> None:
     """Check the form of schema changes. The state machine checks them against the current schema.
 
     Raises:
@@ -78,7 +78,7 @@ def _validate_json(text: bytes, expected_type: Any, description: str) -> None:
         raise InvalidRequest(detail=f"{description} is not the JSON that an export needs: {error}") from None
 
 
-def validate_used_ids(used: database_pb2.UsedIds) -> None:
+def validate_used_ids(used: databases_pb2.UsedIds) -> None:
     """Check the next ids of a database in a snapshot. Raises InvalidRequest if one is out of range."""
     location = f"the next ids of database `{used.name}`"
     # The next id is one above the highest, if all are used.
@@ -87,7 +87,7 @@ def validate_used_ids(used: database_pb2.UsedIds) -> None:
         validate_rid(location, cluster, max(position - 1, 0))
 
 
-def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: StoreView) -> bool:
+def needs_stepwise_index_build(request: databases_pb2.AlterSchemaRequest, view: StoreView) -> bool:
     """Return whether the new indexes of a request have too many records to be filled at once.
 
     Every node would apply nothing else meanwhile. A merge should fail as a whole, so only its budget decides.
@@ -112,7 +112,7 @@ def needs_stepwise_index_build(request: database_pb2.AlterSchemaRequest, view: S
     )
 
 
-def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: CompiledSchema) -> bool:
+def only_frees_space(request: databases_pb2.AlterSchemaRequest, schema: CompiledSchema) -> bool:
     """Return whether a request only drops data, and writes almost nothing for that. A full disk accepts it.
 
     An index that stays loses the dropped records one by one. That could take the last free space of all nodes.
@@ -135,7 +135,7 @@ def only_frees_space(request: database_pb2.AlterSchemaRequest, schema: CompiledS
     )
 
 
-def validate_get_request(request: record_pb2.GetRequest) -> None:
+def validate_get_request(request: records_pb2.GetRequest) -> None:
     """Check a read of records.
 
     Raises:
@@ -147,7 +147,7 @@ def validate_get_request(request: record_pb2.GetRequest) -> None:
         raise BatchTooLarge(size=len(request.ids), unit="records", limit=GET_IDS)
 
 
-def validate_lookup_request(request: record_pb2.LookupRequest) -> None:
+def validate_lookup_request(request: records_pb2.LookupRequest) -> None:
     """Check a read by index.
 
     Raises:
@@ -161,7 +161,7 @@ def validate_lookup_request(request: record_pb2.LookupRequest) -> None:
         raise BatchTooLarge(size=len(request.keys), unit="keys", limit=GET_IDS)
 
 
-def validate_ranges_request(request: record_pb2.ReadRangesRequest) -> None:
+def validate_ranges_request(request: records_pb2.ReadRangesRequest) -> None:
     """Check a read of ranges of an index.
 
     Raises:
@@ -178,7 +178,7 @@ def validate_ranges_request(request: record_pb2.ReadRangesRequest) -> None:
         raise InvalidRequest(detail="the ranges must ascend, and must not overlap")
 
 
-def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:
+def validate_and_encode_write(request: records_pb2.WriteRequest) -> bytes:
     """Check the form of a batch of writes, and return it encoded. The state machine checks it against the records.
 
     Raises:
@@ -218,7 +218,7 @@ def validate_and_encode_write(request: record_pb2.WriteRequest) -> bytes:
     return encoded
 
 
-def _validate_operation(operation_index: int, operation: record_pb2.Operation) -> Sequence[int]:
+def _validate_operation(operation_index: int, operation: records_pb2.Operation) -> Sequence[int]:
     """Check an operation, and return the sizes of its contents in bytes."""
     match operation.WhichOneof("operation"):
         case "create":
@@ -253,7 +253,7 @@ def _validate_operation(operation_index: int, operation: record_pb2.Operation) -
             raise InvalidRequest(detail=f"operation {operation_index}: it is empty or of an unknown kind")
 
 
-def _validate_create(operation_index: int, create: record_pb2.Create) -> int:
+def _validate_create(operation_index: int, create: records_pb2.Create) -> int:
     """Check a create, and return the size of its contents in bytes."""
     if create.kind not in _KINDS:
         raise InvalidRequest(detail=f"operation {operation_index}: the kind of record is missing")

@@ -21,7 +21,7 @@ from quiesce import reasons
 from quiesce.errors import ClusterReplaced, DeadlineExceeded, QuiesceError
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
-from quiesce.v1 import change_pb2, database_pb2, record_pb2
+from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER
@@ -38,20 +38,20 @@ from quiesce_node.store import StoreView
 from quiesce_node.store.engine import INDEXES, RECORDS
 
 ReadRequest = (
-    record_pb2.GetRequest
-    | record_pb2.LookupRequest
-    | record_pb2.ReadRangesRequest
-    | record_pb2.ScanRequest
-    | record_pb2.ScanIndexRequest
+    records_pb2.GetRequest
+    | records_pb2.LookupRequest
+    | records_pb2.ReadRangesRequest
+    | records_pb2.ScanRequest
+    | records_pb2.ScanIndexRequest
 )
 # The part of the store that a request scans. A view can run one scan of each at a time.
 _SCANNED_FAMILIES = {
-    record_pb2.ScanRequest: RECORDS,
-    record_pb2.ScanIndexRequest: INDEXES,
-    record_pb2.LookupRequest: INDEXES,
-    record_pb2.ReadRangesRequest: INDEXES,
+    records_pb2.ScanRequest: RECORDS,
+    records_pb2.ScanIndexRequest: INDEXES,
+    records_pb2.LookupRequest: INDEXES,
+    records_pb2.ReadRangesRequest: INDEXES,
 }
-_STREAMING_REQUESTS = (record_pb2.ScanRequest, record_pb2.ScanIndexRequest)
+_STREAMING_REQUESTS = (records_pb2.ScanRequest, records_pb2.ScanIndexRequest)
 Result = TypeVar("Result")
 
 # More threads would only wait for the interpreter lock.
@@ -77,7 +77,7 @@ class ViewProvider:
 
     async def open_view(
         self,
-        consistency: record_pb2.ReadConsistency.ValueType,
+        consistency: records_pb2.ReadConsistency.ValueType,
         timeout_s: float,
         min_index: int = 0,
         *,
@@ -92,7 +92,7 @@ class ViewProvider:
                 cluster's own state stays readable, because its coordinator still archives, and reports its status.
         """
         deadline = time.monotonic() + timeout_s
-        if consistency != record_pb2.READ_CONSISTENCY_STALE:
+        if consistency != records_pb2.READ_CONSISTENCY_STALE:
             await self._consensus.await_read_barrier(timeout_s=timeout_s)
             if for_user_data and (successor_id := self._state.store.state.replication.successor_id):
                 raise ClusterReplaced(successor_id=successor_id)
@@ -109,7 +109,7 @@ class ViewProvider:
         if CALLER.get() is not None and self._state.is_future_session(session_id):
             await self._consensus.await_read_barrier(timeout_s=get_remaining_timeout_s(context))
 
-    def check_session_owner(self, request: record_pb2.WriteRequest) -> None:
+    def check_session_owner(self, request: records_pb2.WriteRequest) -> None:
         """Check that the caller has opened the session of a write, because anyone can guess the ids of sessions.
 
         Call `wait_for_session` first: a new leader may not have applied the opening yet.
@@ -124,7 +124,7 @@ class ViewProvider:
         if state.is_future_session(session_id) or state.get_session_owner(session_id) not in ("", caller.name):
             raise reasons.session_expired(session_id=session_id)
 
-    def find_stored_outcome(self, request: record_pb2.WriteRequest) -> Outcome | None:
+    def find_stored_outcome(self, request: records_pb2.WriteRequest) -> Outcome | None:
         """Return the outcome of a write that was applied before, or None if only the log can tell.
 
         This needs no read barrier, because the outcome of a sequence number never changes.
@@ -247,7 +247,7 @@ class OpenViews:
         self._stall_s = stall_s
         self._shared_views: dict[int, SharedView] = {}
 
-    async def keep_view_open(self, request: record_pb2.OpenViewRequest, context: Context) -> None:
+    async def keep_view_open(self, request: records_pb2.OpenViewRequest, context: Context) -> None:
         """Keep a view open until the call ends. It counts as a running scan.
 
         Raises:
@@ -264,7 +264,7 @@ class OpenViews:
             try:
                 async with self._scheduler.run_inline(view):
                     database = get_online_database(view, request.database)
-                response = record_pb2.OpenViewResponse(
+                response = records_pb2.OpenViewResponse(
                     index=view.index,
                     view=view_id,
                     database=database,
@@ -280,12 +280,12 @@ class OpenViews:
                 self._shared_views.pop(view_id, None)
                 shared_view.close()
 
-    async def _open_view(self, request: ReadRequest | record_pb2.OpenViewRequest, timeout_s: float) -> StoreView:
+    async def _open_view(self, request: ReadRequest | records_pb2.OpenViewRequest, timeout_s: float) -> StoreView:
         return await self._reads.open_view(
             request.consistency, timeout_s, request.min_index, for_user_data=request.database != SYSTEM
         )
 
-    def build_watch_token(self, view: StoreView) -> change_pb2.WatchToken | None:
+    def build_watch_token(self, view: StoreView) -> changes_pb2.WatchToken | None:
         """Return the token from which a watch continues after a view, or None if the change log is off."""
         position = view.watch_position
         return None if position is None else WatchToken(self._calls.cluster_id, position).to_message()
@@ -393,7 +393,7 @@ class SharedView:
             self._view.close()
 
 
-def get_online_database(view: StoreView, name: str) -> database_pb2.Database:
+def get_online_database(view: StoreView, name: str) -> databases_pb2.Database:
     """Return a database that may be read, without the record clusters that a merge is filling.
 
     Raises:
@@ -401,7 +401,7 @@ def get_online_database(view: StoreView, name: str) -> database_pb2.Database:
         DatabaseImporting: its import is not complete.
     """
     database = view.get_database(name)
-    if database.state == database_pb2.DATABASE_STATE_IMPORTING:
+    if database.state == databases_pb2.DATABASE_STATE_IMPORTING:
         raise reasons.database_importing(database=name)
     visible_clusters = [cluster for cluster in database.clusters if not cluster.importing]
     if len(visible_clusters) < len(database.clusters):

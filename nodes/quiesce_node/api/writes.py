@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 
 from quiesce.v1.access_pb2 import RIGHT_RESTORE
-from quiesce.v1.record_pb2 import Operation, Put, WriteRequest, WriteResponse
+from quiesce.v1.records_pb2 import Operation, Put, WriteRequest, WriteResponse
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import Authorizer, MethodAccess
 from quiesce_core.server.calls import Context

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.indexing import plan_index
-from quiesce.v1.database_pb2 import IndexDefinition
+from quiesce.v1.databases_pb2 import IndexDefinition
 from quiesce.v1.peer_pb2 import BuildIndex, Failure
 from quiesce_core._native import segment_rows
 from quiesce_core.daemon.child_protocol import Parent

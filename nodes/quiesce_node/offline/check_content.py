@@ -21,7 +21,7 @@ from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.peer_pb2 import FormerDatabases, Outcome
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import record_hash
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, add_to_checksum

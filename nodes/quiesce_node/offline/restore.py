@@ -31,8 +31,8 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, DamagedStore, DiskFailed, InvalidRequest, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replication, StandbySource
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, Replication, StandbySource
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import RestoreExclusions, RestoreNodeRequest, RestoreProgress, RestoreStep
 from quiesce_core._native import merge_segments
 from quiesce_core.base.cgroups import count_usable_cores

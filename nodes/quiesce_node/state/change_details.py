@@ -18,8 +18,8 @@ import msgspec
 from quiesce.limits import HISTORY_COMPARED_VALUES, HISTORY_NAMES
 from quiesce.records.shapes import parse_field_types
 from quiesce.unicode import to_lower_case
-from quiesce.v1.change_pb2 import Change, LinkChange, UpdatedFields
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce.v1.changes_pb2 import Change, LinkChange, UpdatedFields
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state.working import WriteSet

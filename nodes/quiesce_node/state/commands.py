@@ -33,7 +33,7 @@ from quiesce.v1.peer_pb2 import (
     Membership,
     Outcome,
 )
-from quiesce.v1.record_pb2 import WriteRequest
+from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 from quiesce_node import levels
 from quiesce_node.state import audit, change_log, databases, divergence, leases, membership, recovery, roles, standby

@@ -10,7 +10,7 @@ from quiesce import reasons
 from quiesce.errors import DatabaseExists, InvalidRequest, InvalidSchemaChange
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     AlterSchemaRequest,
     CreateDatabaseRequest,
     Database,

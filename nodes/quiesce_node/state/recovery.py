@@ -11,8 +11,8 @@ from quiesce import reasons
 from quiesce.errors import DatabaseExists, InvalidRequest
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
 from quiesce.records.types import MAX_POSITION
-from quiesce.v1.database_pb2 import Database, DatabaseState, PublishRecoveredRequest, SetKeyOwnersRequest
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.databases_pb2 import Database, DatabaseState, PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.schema.system import SYSTEM

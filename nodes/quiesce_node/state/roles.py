@@ -9,7 +9,7 @@ from __future__ import annotations
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import (
+from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_DEMOTED,
     CLUSTER_ROLE_PRIMARY,
     CLUSTER_ROLE_STANDBY,

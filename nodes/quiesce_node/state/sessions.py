@@ -1,6 +1,6 @@
 """Client sessions: a write that is sent twice is applied once, and gets the same answer twice.
 
-`WriteRequest` in record.proto specifies the sequence numbers.
+`WriteRequest` in records.proto specifies the sequence numbers.
 
 Memory holds the sequence numbers that have an outcome, and the store holds the outcomes. The memory is rebuilt from the
 store, so a restart changes nothing.
@@ -20,7 +20,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest
 from quiesce.limits import OUTCOMES, OUTCOMES_BYTES, SESSION_OUTCOMES, SESSIONS
 from quiesce.v1.peer_pb2 import Outcome
-from quiesce.v1.record_pb2 import OpenSessionResponse, WriteRequest
+from quiesce.v1.records_pb2 import OpenSessionResponse, WriteRequest
 from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META

@@ -21,7 +21,7 @@ from quiesce.records.changes import (
     check_known_fields,
     get_link_change,
 )
-from quiesce.v1.change_pb2 import (
+from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_STANDBY,
     AccountChange,
     ApplyChangesRequest,
@@ -32,9 +32,9 @@ from quiesce.v1.change_pb2 import (
     Replication,
     WatchResponse,
 )
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.peer_pb2 import Account
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import stored_records
 from quiesce_core.schema.changes import SchemaResult
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema

@@ -13,8 +13,8 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from quiesce.errors import UnknownDatabase
-from quiesce.v1.change_pb2 import Replication
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.changes_pb2 import Replication
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
 from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 from quiesce_core.schema.compiled_schema import CompiledSchema

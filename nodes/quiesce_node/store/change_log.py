@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from quiesce.errors import ChangesTrimmed, DamagedStore
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce_node.store.engine import Cursor, scan_range, translate_rocksdb_error
 from quiesce_node.store.keys import get_prefix_end, unpack_value
 
@@ -48,7 +48,7 @@ def get_key_after(position: ChangePosition) -> bytes:
 
 
 class ChangeLogState(Struct, frozen=True):
-    """The ends of a change log that is on. `ChangeLogStatus` in change.proto describes the fields."""
+    """The ends of a change log that is on. `ChangeLogStatus` in changes.proto describes the fields."""
 
     enabled_at: ChangePosition
     complete_after: ChangePosition

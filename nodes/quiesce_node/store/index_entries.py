@@ -27,7 +27,7 @@ from quiesce.indexing import (
     plan_index,
 )
 from quiesce.unicode import to_lower_case
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import index_keys
 from quiesce_core.schema.bodies import MAX_NESTING, is_nested_too_deeply, make_field_reader
 from quiesce_core.schema.compiled_schema import CompiledSchema

@@ -21,9 +21,9 @@ from quiesce.limits import INDEX_PAGE_ENTRIES, READ_PROCESSOR_S, READ_RESPONSE_B
 from quiesce.records.changes import ChangePosition
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.audit_pb2 import AuditChainState, AuditEntry
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease
-from quiesce.v1.record_pb2 import (
+from quiesce.v1.records_pb2 import (
     GetResponse,
     IndexEntry,
     LookupMatch,

@@ -18,7 +18,7 @@ import structlog
 
 from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress, TakeSnapshotRequest
 from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.failpoints import hit_failpoint

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce.limits import SNAPSHOT_PAGES
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers
 from quiesce_core.repository.maintenance.garbage import put_pack

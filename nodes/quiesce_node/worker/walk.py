@@ -18,7 +18,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedStore, UnknownDatabase
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.throttle import Throttle

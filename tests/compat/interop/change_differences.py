@@ -41,7 +41,7 @@ from quiesce.sql.syntax import (
     walk_expression,
 )
 from quiesce.sql.variables import walk_syntax_tree
-from quiesce.v1.database_pb2 import PropertyDefinition
+from quiesce.v1.databases_pb2 import PropertyDefinition
 from tests.compat.interop import sql_differences
 from tests.compat.interop.sql_differences import (
     RunSelect,

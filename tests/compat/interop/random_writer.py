@@ -25,8 +25,8 @@ from quiesce.records import (
     delete,
     update,
 )
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
+from quiesce.v1.records_pb2 import Operation
 
 CLASS = "Scribble"
 # So it is at a list whose first item is a text like a record id, and others are not: all are taken for links.

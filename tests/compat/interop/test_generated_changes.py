@@ -22,7 +22,7 @@ from quiesce.records import RID, RawRecord, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.syntax import get_returning
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.orientdb.survey import survey_export
 from tests.compat.interop.change_differences import find_change_differences
 from tests.compat.interop.change_generator import CHANGE_SCHEMA, UPSERT_INDEX, ChangeGenerator

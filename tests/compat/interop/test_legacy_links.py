@@ -11,7 +11,7 @@ from dev.harness.orientdb.engine import OrientDbEngine
 from dev.harness.paths import EXAMPLES
 from quiesce.client import AsyncClient
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
+from quiesce.v1.databases_pb2 import RecordCluster, SchemaChange
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_core.orientdb import ExportOptions, ImportOptions, export_database, import_database
 from tests.compat.interop.export_files import CASES

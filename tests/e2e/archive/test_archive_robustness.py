@@ -15,7 +15,7 @@ from dev.harness.cluster import Cluster
 from quiesce import reasons
 from quiesce.records import create
 from quiesce.records.changes import format_statement_id, generate_statement_id
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
 from tests.support.e2e.small_disks import mount_small_disk, use_all_space
 from tests.support.errors import raises_error
 

@@ -20,7 +20,7 @@ from quiesce.client.blocking.coordinator import Policies
 from quiesce.errors import InvalidRequest
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.robustness.deaths.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value

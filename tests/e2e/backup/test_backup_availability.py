@@ -37,12 +37,12 @@ from quiesce.errors import LeaseInUse, OutOfService
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import audit_pb2, database_pb2, job_pb2, query_pb2, record_pb2
+from quiesce.v1 import audit_pb2, databases_pb2, jobs_pb2, query_pb2, records_pb2
 from quiesce.v1.audit_pb2_grpc import AuditStub
-from quiesce.v1.database_pb2_grpc import DatabasesStub
+from quiesce.v1.databases_pb2_grpc import DatabasesStub
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
 from quiesce.v1.query_pb2_grpc import QueryStub
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
@@ -52,7 +52,7 @@ pytestmark = [pytest.mark.timeout(600)]
 SHOP, EMPTY = "shop", "empty"
 ITEMS = 2_500
 PASSWORD = secrets.token_hex(8)
-FIRST_ITEM = record_pb2.GetRequest(database=SHOP, ids=[record_pb2.RecordId(cluster=6, position=0)])
+FIRST_ITEM = records_pb2.GetRequest(database=SHOP, ids=[records_pb2.RecordId(cluster=6, position=0)])
 ROUND_ROBIN: dict[str, Any] = {"loadBalancingConfig": [{"round_robin": {}}]}
 HEALTH_CHECK = {"healthCheckConfig": {"serviceName": "quiesce.v1.Records"}}
 BACKOFF = {"maxAttempts": 4, "initialBackoff": "0.01s", "maxBackoff": "0.1s", "backoffMultiplier": 2}
@@ -158,12 +158,12 @@ def haproxy(cluster: Cluster) -> Iterator[HAProxy]:
             process.kill()
 
 
-def back_up(cluster: Cluster, node_id: int = 0) -> job_pb2.Job:
+def back_up(cluster: Cluster, node_id: int = 0) -> jobs_pb2.Job:
     """Make a complete backup that drains its replica."""
     wait_until_drainable(cluster)
     backup = Backup(cluster, node_id=node_id, databases=[EMPTY])
     job = backup.end()
-    assert (backup.error, job.state, job.backup.drained) == (None, job_pb2.JOB_STATE_SUCCEEDED, True)
+    assert (backup.error, job.state, job.backup.drained) == (None, jobs_pb2.JOB_STATE_SUCCEEDED, True)
     return job
 
 
@@ -217,19 +217,19 @@ def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client)
 
     def read() -> None:
         rid = client.database(SHOP).write([create({}, class_name="Sale")])[0].rid
-        get = record_pb2.GetRequest(database=SHOP, ids=[rid.to_proto()])
+        get = records_pb2.GetRequest(database=SHOP, ids=[rid.to_proto()])
         assert records.Get(get, timeout=30).records, "an acknowledged write is missing"
         [combined] = records.Combine(
-            record_pb2.CombineRequest(parts=[record_pb2.CombineRequest.Part(get=get)]), timeout=30
+            records_pb2.CombineRequest(parts=[records_pb2.CombineRequest.Part(get=get)]), timeout=30
         )
         assert combined.parts[0].get.records
-        assert list(records.Scan(record_pb2.ScanRequest(database=SHOP, cluster=6, limit=1), timeout=30))
-        view = records.OpenView(record_pb2.OpenViewRequest(database=SHOP), timeout=30)
+        assert list(records.Scan(records_pb2.ScanRequest(database=SHOP, cluster=6, limit=1), timeout=30))
+        view = records.OpenView(records_pb2.OpenViewRequest(database=SHOP), timeout=30)
         get.view = next(view).view
         assert records.Get(get, timeout=30).records
         view.cancel()
-        databases.Get(database_pb2.GetDatabaseRequest(name=SHOP), timeout=30)
-        databases.List(database_pb2.ListDatabasesRequest(), timeout=30)
+        databases.Get(databases_pb2.GetDatabaseRequest(name=SHOP), timeout=30)
+        databases.List(databases_pb2.ListDatabasesRequest(), timeout=30)
         audit.List(audit_pb2.ListAuditEntriesRequest(chain=audit_pb2.AUDIT_CHAIN_CALLS, before=1), timeout=30)
 
     return read

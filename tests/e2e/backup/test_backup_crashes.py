@@ -10,7 +10,7 @@ from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.errors import QuiesceError
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, serving, wait_until_drainable
 from tests.support.e2e.people import make_database
 
@@ -52,9 +52,9 @@ def test_backup_ends_after_coordinator_is_killed(cluster: Cluster, empty: str) -
     cluster.coordinator.start()
     last = backup.end(90)
     assert last.id == job.id, "the same job goes on, under the eyes of who watched it"
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last
     assert last.backup.epoch > job.backup.epoch
-    assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED
+    assert Backup(cluster).end().state == jobs_pb2.JOB_STATE_SUCCEEDED
 
 
 def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster, empty: str) -> None:
@@ -63,7 +63,7 @@ def test_backup_ends_after_coordinator_is_killed_and_restarted(cluster: Cluster,
     cluster.coordinator.kill()
     cluster.coordinator.start()
     last = backup.end(90)
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last
     assert (last.id, last.attempts, last.backup.failed_attempts) == (job.id, 2, 0)
     assert last.backup.epoch > job.backup.epoch
     until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
@@ -77,10 +77,10 @@ def test_backup_ends_on_graceful_coordinator_stop(cluster: Cluster, empty: str) 
     cluster.coordinator.start()
     with cluster.backups() as backups:
         cluster.wait_for_coordinators()
-        assert backups.cancel(job.id).proto.state == job_pb2.JOB_STATE_CANCELLED
+        assert backups.cancel(job.id).proto.state == jobs_pb2.JOB_STATE_CANCELLED
     backup.end()
     until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
-    assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED
+    assert Backup(cluster).end().state == jobs_pb2.JOB_STATE_SUCCEEDED
 
 
 @pytest.mark.promise("P3", fault="the drained replica is killed")
@@ -91,7 +91,7 @@ def test_backup_ends_after_replica_is_killed_and_restarted(cluster: Cluster, emp
     cluster.nodes[job.backup.node_id].kill()
     cluster.nodes[job.backup.node_id].start()
     last = backup.end()
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last
     assert last.backup.node_id != job.backup.node_id
     assert last.backup.epoch > job.backup.epoch
     assert any(f"failed on node {job.backup.node_id}" in event.text for event in last.events)
@@ -105,7 +105,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
     cluster.nodes[job.backup.node_id].kill()
     last = backup.end()
     # Two of three nodes are left, so neither can be drained: one of them is read while it serves.
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last.error.message
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last.error.message
     assert last.backup.node_id != job.backup.node_id
     assert not last.backup.drained
     with cluster.client() as client:
@@ -117,7 +117,7 @@ def test_backup_ends_after_replica_is_killed_permanently(cluster: Cluster, empty
     until(serving(cluster, job.backup.node_id), 20, "the replica back in rotation after its restart")
     wait_until_drainable(cluster)
     again = Backup(cluster).end()
-    assert again.state == job_pb2.JOB_STATE_SUCCEEDED, again.error.message
+    assert again.state == jobs_pb2.JOB_STATE_SUCCEEDED, again.error.message
 
 
 @pytest.mark.promise("P3", fault="the leader is killed")
@@ -129,7 +129,7 @@ def test_backup_ends_after_leader_is_killed(cluster: Cluster, empty: str) -> Non
     cluster.nodes[leader].kill()
     last = backup.end()
     assert backup.error is None, backup.error
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert last.backup.node_id == job.backup.node_id
     assert last.backup.epoch == job.backup.epoch
     cluster.nodes[leader].start()
@@ -146,7 +146,7 @@ def test_backup_ends_if_replica_hangs(cluster: Cluster, empty: str) -> None:
     job = backup.wait_for("snapshot")
     cluster.nodes[job.backup.node_id].pause()
     last = backup.end(60)
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last.error.message
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last.error.message
     assert last.backup.node_id != job.backup.node_id
     cluster.nodes[job.backup.node_id].resume()
     until(serving(cluster, job.backup.node_id), 15, "the replica back in rotation")

@@ -17,7 +17,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest, LeaseInUse, QuiesceError, is_error
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1 import job_pb2, node_pb2
+from quiesce.v1 import jobs_pb2, node_pb2
 from quiesce_core.repository import open_repository
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, read_until, serving, wait_until_drainable
 from tests.support.e2e.people import DATABASE, Writer, contents, make_database, person
@@ -52,7 +52,7 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
         writer.end()
         reader.join(20)
         assert backup.error is None
-        assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+        assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
         assert writer.failures == failures == []
         assert set(answered) == {100}
         assert writer.acknowledged
@@ -90,7 +90,7 @@ def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluste
     assert first.backup.node_id != second.backup.node_id
     leader = cluster.leader()
     third = Backup(cluster, node_id=leader).end()
-    assert third.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert third.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert third.backup.node_id == leader
     assert any(event.step == "leadership" or "leads" in event.text for event in third.events)
 
@@ -115,7 +115,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
     assert lines[1].split()[:2] == [str(alone), "used"]
     with cluster.backups() as backups:
         jobs = len(backups.list())
-        assert Backup(cluster, node_id=alone).end().state == job_pb2.JOB_STATE_SUCCEEDED
+        assert Backup(cluster, node_id=alone).end().state == jobs_pb2.JOB_STATE_SUCCEEDED
         assert len(backups.list()) == jobs + 1
     assert quiesce(*preview, "--node", "9").failure is reasons.unknown_node
 
@@ -138,7 +138,7 @@ def test_a_second_backup_is_refused_and_the_first_can_be_cancelled(cluster: Clus
         with cluster.client() as client:
             assert client.admin.status(job.backup.node_id).proto.lease.epoch == job.backup.epoch
         cancelled = backups.cancel(job.id).proto
-        assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
+        assert cancelled.state == jobs_pb2.JOB_STATE_CANCELLED
         first.end()
         assert is_error(first.error, reasons.backup_cancelled)
         until(serving(cluster, job.backup.node_id), 5, "the replica back in rotation")

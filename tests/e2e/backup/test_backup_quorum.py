@@ -13,7 +13,7 @@ from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import ClusterDegraded, LeaseInUse, QuiesceError
 from quiesce.records import create
-from quiesce.v1 import job_pb2, node_pb2
+from quiesce.v1 import jobs_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from tests.support.e2e.backup import Backup
 from tests.support.e2e.people import DATABASE, contents, make_database, person, write_people
@@ -84,7 +84,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
     assert "Drained: no (no replica can be drained: " in shown.output + shown.error
     with cluster.backups() as backups:
         job = backups.create().wait().proto
-        assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
+        assert (job.state, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, False)
         assert (dead not in job.backup.confirmed_nodes, len(job.backup.confirmed_nodes), job.backup.replicas) == (
             True,
             2,
@@ -97,7 +97,7 @@ def test_a_cluster_with_a_dead_node_is_backed_up_also_on_schedule(
             lambda: backups.list()[0].policy == "often" and backups.list()[0].proto.ended_ms, 60, "the scheduled backup"
         )
         assert (backups.list()[0].proto.state, backups.list()[0].proto.backup.drained) == (
-            job_pb2.JOB_STATE_SUCCEEDED,
+            jobs_pb2.JOB_STATE_SUCCEEDED,
             False,
         )
     with cluster.client() as client:
@@ -126,14 +126,14 @@ def test_a_replica_serves_again_while_its_snapshot_cannot_be_published(
         assert client.admin.status(cluster.members[node]).proto.lease.node_id == node, "no other backup may begin"
     held.unlink()
     job = backup.end()
-    assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, True)
+    assert (job.state, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, True)
 
 
 def test_single_node_cluster_is_backed_up(tmp_path: Path) -> None:
     with Cluster(tmp_path, size=1) as cluster, cluster.client() as client:
         make_database(client, 100)
         job = Backup(cluster).end()
-        assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False), job
+        assert (job.state, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, False), job
         assert (list(job.backup.confirmed_nodes), job.backup.replicas) == ([1], 1)
         _restores(cluster, job.snapshot_id, tmp_path)
 

@@ -15,7 +15,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce.errors import QuiesceError
 from quiesce.records import create
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.backup import Backup, read_until
 from tests.support.e2e.people import DATABASE, Writer, check_all, contents, make_database, person
@@ -70,7 +70,7 @@ def test_backup_reports_client_latency(cluster: Cluster) -> None:
     with load(cluster):
         # Calls are counted by whole seconds. The limit makes the backup last that long on any machine.
         job = Backup(cluster, rate_limit=LIMIT).end(100)
-    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     during = job.backup.clients.during
     assert min(during.writes, during.reads) > 0
     assert job.backup.clients.HasField("before")

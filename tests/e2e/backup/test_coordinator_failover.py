@@ -11,7 +11,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce.client.admin import to_status_protos
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup, find_leading_coordinator, serving
 from tests.support.e2e.people import make_database
 
@@ -36,7 +36,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], job_pb2.Job, bool]:
+def facts(cluster: Cluster, job_id: str, repository: str) -> tuple[list[str], jobs_pb2.Job, bool]:
     """Return all that a late coordinator could change: the snapshots, the job, and whether there is a lease."""
     with cluster.backups() as backups, cluster.snapshots() as snapshots, cluster.client() as client:
         [job] = [job for job in to_protos(backups.list()) if job.id == job_id]
@@ -55,7 +55,7 @@ def test_standby_coordinator_resumes_job(cluster: Cluster) -> None:
     cluster.coordinators[find_leading_coordinator(cluster)].kill()
     last = backup.end(90)
     assert last.id == job.id
-    assert last.state == job_pb2.JOB_STATE_SUCCEEDED, last
+    assert last.state == jobs_pb2.JOB_STATE_SUCCEEDED, last
     assert last.backup.epoch > job.backup.epoch, last
     assert (last.attempts, last.backup.failed_attempts) == (2, 0)
     until(serving(cluster, job.backup.node_id), 10, "the replica back in rotation")
@@ -71,7 +71,7 @@ def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
     # The client that waits for the backup finds the coordinator that continues it.
     ended = backup.end(60)
     assert backup.error is None
-    assert (ended.id, ended.state) == (job.id, job_pb2.JOB_STATE_SUCCEEDED), ended
+    assert (ended.id, ended.state) == (job.id, jobs_pb2.JOB_STATE_SUCCEEDED), ended
     before = facts(cluster, job.id, "other")
     stopped.resume()
     time.sleep(3)
@@ -79,4 +79,4 @@ def test_paused_coordinator_is_fenced(cluster: Cluster) -> None:
     snapshots, _, held = before
     assert snapshots == [ended.snapshot_id]
     assert not held
-    assert Backup(cluster).end().state == job_pb2.JOB_STATE_SUCCEEDED
+    assert Backup(cluster).end().state == jobs_pb2.JOB_STATE_SUCCEEDED

@@ -18,7 +18,7 @@ from dev.harness.waiting import until
 from quiesce import Coordinator
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.api.forwarding import FORWARDED_KEY
 from tests.support.e2e.backup import PEOPLE, SLOW, find_leading_coordinator
 from tests.support.e2e.people import DATABASE, make_database

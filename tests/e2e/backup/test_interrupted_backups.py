@@ -22,7 +22,7 @@ from dev.harness.waiting import until
 from quiesce import create
 from quiesce.errors import QuiesceError, RepositoryUnreachable
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.maintenance.garbage import collect_garbage, read_newest_garbage_list

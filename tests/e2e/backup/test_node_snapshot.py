@@ -13,7 +13,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import LeaseLost, Unavailable, is_error
-from quiesce.v1 import database_pb2, node_pb2, record_pb2
+from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
@@ -42,10 +42,10 @@ async def nodes(cluster):
 
 async def filled(nodes, name):
     leader = nodes[await leader_of(nodes)]
-    await typed(leader.databases.Create(database_pb2.CreateDatabaseRequest(name=name), timeout=10))
-    blobs = [record_pb2.Create(cluster=3, kind=record_pb2.RECORD_KIND_BLOB, body=body) for body in BODIES]
-    operations = [record_pb2.Operation(create=create) for create in blobs]
-    await typed(leader.records.Write(record_pb2.WriteRequest(database=name, operations=operations), timeout=10))
+    await typed(leader.databases.Create(databases_pb2.CreateDatabaseRequest(name=name), timeout=10))
+    blobs = [records_pb2.Create(cluster=3, kind=records_pb2.RECORD_KIND_BLOB, body=body) for body in BODIES]
+    operations = [records_pb2.Operation(create=create) for create in blobs]
+    await typed(leader.records.Write(records_pb2.WriteRequest(database=name, operations=operations), timeout=10))
 
 
 async def marked(nodes):
@@ -151,7 +151,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
         async with raw_nodes(restored) as new:
             for node in new.values():
                 await node.is_in(node_pb2.SERVING_STATE_AWAITING_RESTORE)
-                get = node.records.Get(record_pb2.GetRequest(database="moved"), timeout=10)
+                get = node.records.Get(records_pb2.GetRequest(database="moved"), timeout=10)
                 assert is_error(await refusal(get), reasons.awaiting_restore)
             members = [node_pb2.Member(node_id=n, address=a) for n, a in restored.members.items()]
             restore = node_pb2.RestoreNodeRequest(
@@ -163,7 +163,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
                 assert status.cluster_id == "new"
                 assert status.term > manifest.log_position.term
                 assert status.first_log_index > manifest.log_position.index
-                scan = record_pb2.ScanRequest(database="moved", whole_database=True)
+                scan = records_pb2.ScanRequest(database="moved", whole_database=True)
                 messages = await collected(node.records.Scan(scan, timeout=30))
                 assert [record.body for message in messages for record in message.records] == BODIES
                 with raises_error(reasons.not_awaiting_restore):

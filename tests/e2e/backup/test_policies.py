@@ -15,7 +15,7 @@ from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, Unavailable
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from quiesce_core.repository import open_repository
 from tests.support.e2e.people import contents, make_database
 
@@ -77,7 +77,7 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     with cluster.backups() as backups:
         [job] = [job for job in to_protos(backups.list()) if job.policy == "nightly"]
         assert job.id == found["job_id"]
-        assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+        assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     with cluster.snapshots() as snapshots:
         assert snapshots.get(job.snapshot_id).records >= PEOPLE
 
@@ -130,7 +130,7 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
     assert found["failures"] == 0
     with cluster.backups() as backups:
         states = [job.state for job in to_protos(backups.list()) if job.policy == "daily"]
-    assert states == [job_pb2.JOB_STATE_SUCCEEDED]
+    assert states == [jobs_pb2.JOB_STATE_SUCCEEDED]
     with cluster.client() as client:
         assert contents(client) == expected
 

@@ -16,8 +16,8 @@ from quiesce import RID, Client, reasons
 from quiesce.errors import DamagedStore, LeaseLost
 from quiesce.records import update
 from quiesce.v1 import node_pb2, verify_pb2
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, GetRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_STALE, GetRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
 from quiesce_node.store.engine import RECORDS, Engine
 from quiesce_node.store.keys import RECORD, get_database_range

@@ -12,7 +12,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.records import update
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_coordinator.health.conditions import ConditionKind
 from tests.support.e2e.backup import wait_until_drainable
 from tests.support.e2e.metrics import value

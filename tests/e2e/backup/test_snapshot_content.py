@@ -14,7 +14,7 @@ from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import DamagedObject, InvalidRequest
 from quiesce.records import create, update
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage import storage
 from tests.support.e2e.people import DATABASE, contents, person, write_people

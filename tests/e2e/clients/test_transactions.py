@@ -17,7 +17,7 @@ from quiesce.client.raw import AsyncRawClient
 from quiesce.errors import QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 from quiesce_cli.terminal.console.session import ConsoleSession
 from tests.support.errors import raises_error
 

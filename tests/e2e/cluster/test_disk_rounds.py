@@ -18,7 +18,7 @@ from dev.harness.cluster import Cluster
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.limits import MEBIBYTE
-from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce_core.base.paths import read_free_bytes
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.small_disks import (

@@ -16,7 +16,7 @@ from dev.harness.waiting import until
 from quiesce import Client, create
 from quiesce.errors import DiskFailed, ExitCode, OutOfService
 from quiesce.rpc import from_rpc_error
-from quiesce.v1 import node_pb2, record_pb2, record_pb2_grpc
+from quiesce.v1 import node_pb2, records_pb2, records_pb2_grpc
 from tests.support.e2e.people import DATABASE, advanced, check_all, contents, hammer, make_database
 from tests.support.e2e.raw import blocking_channel
 
@@ -151,11 +151,11 @@ def test_corrupt_read_fails_over_and_repairs_node(tmp_path: Path) -> None:
         assert f"DAMAGED: {table}" in checked.output
         daemon.start()
         cluster.wait_until_serving()
-        request = record_pb2.ScanRequest(
-            database=DATABASE, whole_database=True, consistency=record_pb2.READ_CONSISTENCY_STALE
+        request = records_pb2.ScanRequest(
+            database=DATABASE, whole_database=True, consistency=records_pb2.READ_CONSISTENCY_STALE
         )
         with blocking_channel(cluster.members[node]) as channel, pytest.raises(grpc.RpcError) as refusal:
-            for _ in record_pb2_grpc.RecordsStub(channel).Scan(request, timeout=30):
+            for _ in records_pb2_grpc.RecordsStub(channel).Scan(request, timeout=30):
                 pass
         error = from_rpc_error(refusal.value, addresses=cluster.members[node])
         assert isinstance(error, OutOfService), error

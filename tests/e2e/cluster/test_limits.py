@@ -16,11 +16,11 @@ from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DatabaseExists, DeadlineExceeded, NotLeader, WrongCluster, is_error, suppress_errors
 from quiesce.rpc import from_rpc_error
-from quiesce.v1 import database_pb2, node_pb2, record_pb2
+from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 
 SERVING = node_pb2.SERVING_STATE_SERVING
-STALE = record_pb2.READ_CONSISTENCY_STALE
+STALE = records_pb2.READ_CONSISTENCY_STALE
 # What one caller gets of three.
 SCANS = 2
 
@@ -42,13 +42,13 @@ async def nodes(cluster):
         await wait_until_all_serve(found)
         with contextlib.suppress(DatabaseExists):
             leader = found[await leader_of(found)]
-            await typed(leader.databases.Create(database_pb2.CreateDatabaseRequest(name="d"), timeout=30))
+            await typed(leader.databases.Create(databases_pb2.CreateDatabaseRequest(name="d"), timeout=30))
         yield found
 
 
 def write_request(body, **session):
-    create = record_pb2.Create(cluster=3, kind=record_pb2.RECORD_KIND_BLOB, body=body)
-    return record_pb2.WriteRequest(database="d", operations=[record_pb2.Operation(create=create)], **session)
+    create = records_pb2.Create(cluster=3, kind=records_pb2.RECORD_KIND_BLOB, body=body)
+    return records_pb2.WriteRequest(database="d", operations=[records_pb2.Operation(create=create)], **session)
 
 
 async def write(nodes, request):
@@ -65,13 +65,13 @@ async def write(nodes, request):
 
 async def records(nodes):
     leader = nodes[await leader_of(nodes)]
-    found = await typed(leader.databases.Get(database_pb2.GetDatabaseRequest(name="d"), timeout=30))
+    found = await typed(leader.databases.Get(databases_pb2.GetDatabaseRequest(name="d"), timeout=30))
     return next(each.records for each in found.clusters if each.id == 3)
 
 
 async def test_write_is_applied_once_across_leader_change_and_full_restart(nodes, cluster):
     leader = nodes[await leader_of(nodes)]
-    opened = await typed(leader.records.OpenSession(record_pb2.OpenSessionRequest(client="test"), timeout=10))
+    opened = await typed(leader.records.OpenSession(records_pb2.OpenSessionRequest(client="test"), timeout=10))
     request = write_request(b"once", session_id=opened.session_id, sequence=1)
     before = await records(nodes)
     first = await write(nodes, request)
@@ -99,9 +99,9 @@ async def test_stale_read_with_log_index_sees_that_write_on_every_node(nodes):
     for number in range(30):
         written = await typed(leader.records.Write(write_request(b"%d" % number), timeout=10))
         place = written.written[0]
-        request = record_pb2.GetRequest(
+        request = records_pb2.GetRequest(
             database="d",
-            ids=[record_pb2.RecordId(cluster=place.cluster, position=place.position)],
+            ids=[records_pb2.RecordId(cluster=place.cluster, position=place.position)],
             consistency=STALE,
             min_index=written.index,
         )
@@ -122,8 +122,8 @@ async def test_reads_on_any_node_see_writes_across_leader_change(nodes):
             typed(leader.node.TransferLeadership(node_pb2.TransferLeadershipRequest(), timeout=20))
         )
         place = written.written[0]
-        request = record_pb2.GetRequest(
-            database="d", ids=[record_pb2.RecordId(cluster=place.cluster, position=place.position)]
+        request = records_pb2.GetRequest(
+            database="d", ids=[records_pb2.RecordId(cluster=place.cluster, position=place.position)]
         )
         for answer in await asyncio.gather(*(typed(node.records.Get(request, timeout=30)) for node in nodes.values())):
             assert answer.index >= written.index
@@ -147,7 +147,7 @@ async def test_excess_scan_is_rejected_and_idle_scans_expire(nodes):
     leader = nodes[await leader_of(nodes)]
     for _ in range(8):
         await typed(leader.records.Write(write_request(bytes(2 << 20)), timeout=30))
-    request = record_pb2.ScanRequest(database="d", cluster=3)
+    request = records_pb2.ScanRequest(database="d", cluster=3)
     unread = [leader.records.Scan(request, timeout=60) for _ in range(SCANS)]
     for scan in unread:
         await scan.read()

@@ -16,8 +16,8 @@ from quiesce.client.writes import ClientSession
 from quiesce.errors import NotApplied, OutcomeUnknown, Unavailable, suppress_errors
 from quiesce.records import create
 from quiesce.text import clock_ms
-from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce.v1 import records_pb2
+from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from tests.support.e2e.raw import RawNode, typed
 
 SHOP = "shop"
@@ -37,7 +37,7 @@ def stored(client: Client, number: int) -> int:
     return sum(order["n"] == number for order in client.database(SHOP).scan(class_name="Order"))
 
 
-def arrive_late(cluster: Cluster, request: record_pb2.WriteRequest) -> None:
+def arrive_late(cluster: Cluster, request: records_pb2.WriteRequest) -> None:
     """Have a copy of a request arrive that was on its way all the time."""
 
     async def send() -> None:
@@ -75,7 +75,7 @@ def test_read_after_lost_response_shows_final_outcome(cluster: Cluster, monkeypa
             finally:
                 leader.resume()
             session_id, sequence = sent[-1]
-            request = record_pb2.WriteRequest(
+            request = records_pb2.WriteRequest(
                 database=SHOP, operations=operations, session_id=session_id, sequence=sequence
             )
             found = stored(client, number)

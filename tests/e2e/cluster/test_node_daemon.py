@@ -24,7 +24,7 @@ from quiesce.errors import (
     is_error,
 )
 from quiesce.rpc import open_channel
-from quiesce.v1 import database_pb2, node_pb2, record_pb2
+from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 from tests.support.errors import raises_error
@@ -52,22 +52,22 @@ async def nodes(cluster):
 
 async def database(nodes, name):
     leader = nodes[await leader_of(nodes)]
-    return await typed(leader.databases.Create(database_pb2.CreateDatabaseRequest(name=name), timeout=10))
+    return await typed(leader.databases.Create(databases_pb2.CreateDatabaseRequest(name=name), timeout=10))
 
 
 def blob(body, cluster=3):
-    create = record_pb2.Create(cluster=cluster, kind=record_pb2.RECORD_KIND_BLOB, body=body)
-    return record_pb2.Operation(create=create)
+    create = records_pb2.Create(cluster=cluster, kind=records_pb2.RECORD_KIND_BLOB, body=body)
+    return records_pb2.Operation(create=create)
 
 
 async def put(node, name, *bodies):
-    request = record_pb2.WriteRequest(database=name, operations=[blob(body) for body in bodies])
+    request = records_pb2.WriteRequest(database=name, operations=[blob(body) for body in bodies])
     written = (await typed(node.records.Write(request, timeout=10))).written
-    return [record_pb2.RecordId(cluster=record.cluster, position=record.position) for record in written]
+    return [records_pb2.RecordId(cluster=record.cluster, position=record.position) for record in written]
 
 
 async def get(node, name, ids, **metadata):
-    request = record_pb2.GetRequest(database=name, ids=ids)
+    request = records_pb2.GetRequest(database=name, ids=ids)
     answer = await typed(node.records.Get(request, timeout=10, metadata=tuple(metadata.items())))
     return [record.body for record in answer.records]
 
@@ -88,7 +88,7 @@ async def test_all_nodes_read_and_only_leader_writes(nodes):
     for node_id, node in nodes.items():
         assert await get(node, "plain", ids) == [b"one", b"two"]
         messages = await collected(
-            node.records.Scan(record_pb2.ScanRequest(database="plain", whole_database=True), timeout=10)
+            node.records.Scan(records_pb2.ScanRequest(database="plain", whole_database=True), timeout=10)
         )
         assert [record.body for message in messages for record in message.records] == [b"one", b"two"]
         assert messages[0].database.name == "plain"
@@ -191,7 +191,7 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
 async def count(out_id, nodes, name, *, before):
     """Return the records of all databases but those written last to `name`, as a serving node has them."""
     node = next(node for node_id, node in nodes.items() if node_id != out_id)
-    answer = await typed(node.databases.List(database_pb2.ListDatabasesRequest(), timeout=10))
+    answer = await typed(node.databases.List(databases_pb2.ListDatabasesRequest(), timeout=10))
     assert name in {found.name for found in answer.databases}
     return sum(cluster.records for found in answer.databases for cluster in found.clusters) - before
 
@@ -227,7 +227,7 @@ async def test_long_scan_is_aborted_and_does_not_block_drain(nodes):
     out_id = next(node_id for node_id in nodes if node_id != leader_id)
     for _ in range(8):
         await put(nodes[leader_id], "long", *[bytes(1 << 20)] * 8)
-    scan = nodes[out_id].records.Scan(record_pb2.ScanRequest(database="long", whole_database=True), timeout=60)
+    scan = nodes[out_id].records.Scan(records_pb2.ScanRequest(database="long", whole_database=True), timeout=60)
     await scan.read()
     lease = await typed(nodes[leader_id].node.AcquireLease(drain(out_id), timeout=10))
     await nodes[out_id].is_in(node_pb2.SERVING_STATE_DRAINING)

@@ -13,7 +13,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT
 from quiesce import Client
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
 from quiesce_node.levels import LEVEL
 from tests.compat.upgrade.builds import Build
 from tests.compat.upgrade.replay import differences, made_logs

@@ -16,7 +16,7 @@ from dev.harness.waiting import until
 from quiesce import RID, Client, reasons
 from quiesce.errors import QuiesceError
 from quiesce.records import create, update
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_node.data_directory import DataDirectory

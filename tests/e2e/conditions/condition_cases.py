@@ -31,8 +31,8 @@ from quiesce.errors import QuiesceError
 from quiesce.limits import SNAPSHOT_PAGES
 from quiesce.records import delete
 from quiesce.text import clock_ms
-from quiesce.v1.record_pb2 import OpenViewRequest, ScanRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.records_pb2 import OpenViewRequest, ScanRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.key_files import read_key_file

@@ -20,7 +20,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
 from tests.support.e2e.backup import SLOW
 from tests.support.e2e.people import contents, make_database
 from tests.support.errors import raises_error

@@ -17,7 +17,7 @@ from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.errors import QuiesceError
 from quiesce.records import create, delete, update
-from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from quiesce_core.orientdb import ExportReader
 
 WRITERS = 4

@@ -17,7 +17,7 @@ from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.records import create
 from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
-from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from quiesce_core.orientdb.reader import ExportReader
 from tests.support.e2e.people import DATABASE, contents, make_database
 

@@ -20,7 +20,7 @@ from dev.harness.waiting import until
 from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import ErrorKind, Unavailable, UnknownDatabase
-from quiesce.v1.orientdb_pb2 import ImportResponse
+from quiesce.v1.orientdb_files_pb2 import ImportResponse
 from quiesce_core.orientdb import survey_export
 from tests.support.errors import raises_error
 

@@ -24,8 +24,8 @@ from quiesce.errors import QuiesceError
 from quiesce.records import create
 from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_cli.json_forms import to_json
 from tests.support.e2e.backup import read_until
 from tests.support.e2e.people import DATABASE, make_database

@@ -15,7 +15,7 @@ from dev.harness.waiting import until
 from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address
 from quiesce.client import AsyncClient
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from quiesce_coordinator.health.state import HealthState, fetch_node_state
 from tests.support.e2e.backup import PEOPLE, SLOW, Backup
 from tests.support.e2e.people import make_database
@@ -107,7 +107,7 @@ def test_backup_waits_for_the_restart_of_its_named_replica(tmp_path: Path) -> No
         until(lambda: any(update.progress.total for update in backup.seen), 20, "the worker reads")
         assert cluster.nodes[node].stop() == 0
         cluster.nodes[node].start()
-        assert backup.end(300).state == job_pb2.JOB_STATE_SUCCEEDED, backup.job
+        assert backup.end(300).state == jobs_pb2.JOB_STATE_SUCCEEDED, backup.job
 
 
 def test_coordinator_stops_without_its_cluster(tmp_path: Path) -> None:

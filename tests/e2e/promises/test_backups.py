@@ -9,9 +9,9 @@ import pytest
 
 from dev.harness.waiting import until
 from quiesce import Client, create, errors
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from tests.support.e2e.backup import Backup, serving, wait_until_drainable
 from tests.support.e2e.people import person
 from tests.support.e2e.production import Production

@@ -14,7 +14,7 @@ from dev.harness.paths import EXAMPLES
 from dev.harness.waiting import until
 from quiesce import Client, create, errors, reasons
 from quiesce.limits import MESSAGE_BYTES
-from quiesce.v1.record_pb2 import OpenViewRequest, Operation, WriteRequest
+from quiesce.v1.records_pb2 import OpenViewRequest, Operation, WriteRequest
 from quiesce_core.orientdb.compare import compare_exports
 from tests.support.e2e.people import contents, person
 from tests.support.e2e.production import Production

@@ -14,7 +14,7 @@ from dev.harness.cli import refused
 from dev.harness.waiting import until
 from quiesce import RID, Client, create, reasons
 from quiesce.errors import NotAllowed, QuiesceError
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Operation, Put
 from quiesce_core.base import failpoints
 from tests.support.e2e.people import LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import POLICY, Production

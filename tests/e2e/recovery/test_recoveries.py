@@ -24,8 +24,8 @@ from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Recoveries
 from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1.database_pb2 import PublishRecoveredRequest
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED
+from quiesce.v1.databases_pb2 import PublishRecoveredRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, person
 from tests.support.e2e.production import NAME, Production, turn_on_in_production

@@ -22,8 +22,8 @@ from quiesce import Client, create, update
 from quiesce.errors import BatchTooLarge, QuiesceError
 from quiesce.limits import BATCH_OPERATIONS, BATCHED_REQUESTS
 from quiesce.records import expect
-from quiesce.v1.record_pb2 import CombineRequest, OpenSessionRequest, WriteRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.records_pb2 import CombineRequest, OpenSessionRequest, WriteRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_core.base.failpoints import ENVIRONMENT
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import value

@@ -25,8 +25,8 @@ from quiesce.addresses import split_address, to_internal_address
 from quiesce.errors import InvalidRequest
 from quiesce.limits import MEBIBYTE, OPEN_CALLS, PEER_CONNECTIONS
 from quiesce.rpc import from_rpc_error
-from quiesce.v1.access_pb2 import LogInRequest
-from quiesce.v1.record_pb2 import OpenViewRequest
+from quiesce.v1.records_pb2 import OpenViewRequest
+from quiesce.v1.users_pb2 import LogInRequest
 from quiesce_core.daemon.process import read_resident_bytes
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import scrape

@@ -17,11 +17,11 @@ from dev.harness.waiting import until
 from quiesce import Client, create
 from quiesce.errors import InvalidSchemaChange
 from quiesce.rpc.credentials import build_auth_metadata
-from quiesce.v1.access_pb2 import WhoAmIRequest
-from quiesce.v1.access_pb2_grpc import UsersStub
-from quiesce.v1.database_pb2 import CreateProperty, PropertyDefinition, SchemaChange
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_STALE, CombineRequest, GetRequest, OpenViewRequest, WriteRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.databases_pb2 import CreateProperty, PropertyDefinition, SchemaChange
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_STALE, CombineRequest, GetRequest, OpenViewRequest, WriteRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
+from quiesce.v1.users_pb2 import WhoAmIRequest
+from quiesce.v1.users_pb2_grpc import UsersStub
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.users import channel_to, refusal

@@ -19,7 +19,7 @@ from quiesce import Client, errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import create, update
-from quiesce.v1 import record_pb2, record_pb2_grpc
+from quiesce.v1 import records_pb2, records_pb2_grpc
 from tests.support.e2e.people import DATABASE, contents, make_database, person
 from tests.support.e2e.raw import blocking_channel
 from tests.support.errors import raises_error
@@ -92,9 +92,9 @@ def test_a_record_of_100_mebibytes(cluster: Cluster, client: Client) -> None:
     with raises_error(reasons.record_too_large, match=str(RECORD_BYTES)):
         client.database(DATABASE).write([create(large, class_name="Person")])
     # One that does not use the client library is stopped at the door.
-    request = record_pb2.WriteRequest(database=DATABASE, operations=[create(large, class_name="Person")])
+    request = records_pb2.WriteRequest(database=DATABASE, operations=[create(large, class_name="Person")])
     with blocking_channel(cluster.members[cluster.leader()]) as channel, pytest.raises(grpc.RpcError) as refusal:
-        record_pb2_grpc.RecordsStub(channel).Write(request, timeout=60)
+        records_pb2_grpc.RecordsStub(channel).Write(request, timeout=60)
     assert refusal.value.code() == grpc.StatusCode.RESOURCE_EXHAUSTED
     assert contents(client) == before
 

@@ -15,7 +15,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.standby import read_newest_status, seed_standby
 from dev.harness.waiting import until
 from quiesce.errors import ExitCode
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce_coordinator.health.conditions import ConditionKind as Kind
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.shop import Shop, open_shop

@@ -13,11 +13,13 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import suppress_errors
-from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, User
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress, JobRequest, ListJobsRequest
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.drill_job_pb2 import Assertion
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress, JobRequest, ListJobsRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_coordinator.api.jobs import JobsService
 from quiesce_coordinator.cluster_state.leadership import run_while_leading
 from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job

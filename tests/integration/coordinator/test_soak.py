@@ -21,8 +21,8 @@ import structlog
 
 from dev.harness.waiting import async_until
 from quiesce import errors
-from quiesce.v1 import policy_pb2
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JobState
+from quiesce.v1 import policies_pb2
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JobState
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, is_running
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
@@ -54,12 +54,12 @@ DEADLINES = JobTimeouts(
 SPECS = [
     make_spec("usual", every_ms=6 * HOUR, jitter_ms=10 * MINUTE),
     make_spec("often", cron="7 */3 * * *", zone="America/New_York", retries=1),
-    make_spec("patient", every_ms=6 * HOUR, overlap=policy_pb2.OVERLAP_WAIT),
-    make_spec("impatient", cron="40,41 */4 * * *", overlap=policy_pb2.OVERLAP_CANCEL),
+    make_spec("patient", every_ms=6 * HOUR, overlap=policies_pb2.OVERLAP_WAIT),
+    make_spec("impatient", cron="40,41 */4 * * *", overlap=policies_pb2.OVERLAP_CANCEL),
     make_spec("nightly", cron="30 2 * * *", zone="Europe/Berlin"),
     make_spec("at-midnight", cron="0 0 * * *", zone="America/Santiago", jitter_ms=30 * MINUTE),
     make_spec("lord-howe", cron="15 2 * * *", zone="Australia/Lord_Howe"),
-    make_spec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=policy_pb2.MISSED_SKIP),
+    make_spec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=policies_pb2.MISSED_SKIP),
     make_spec("one-database", cron="0 12 * * *", databases=("shop",)),
     make_spec("never-works", cron="0 3,15 * * *", databases=("nowhere",), retries=2),
 ]

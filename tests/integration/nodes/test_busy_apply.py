@@ -16,8 +16,8 @@ from quiesce import AsyncClient, create, reasons
 from quiesce.errors import BatchTooLarge, DeadlineExceeded
 from quiesce.records import expect
 from quiesce.rpc import from_rpc_error, open_channel
-from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest, WriteResponse
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.records_pb2 import OpenSessionRequest, WriteRequest, WriteResponse
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_core.schema import write_budget
 from quiesce_node.raft import Consensus
 from quiesce_node.serving import gate

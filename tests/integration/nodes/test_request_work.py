@@ -19,8 +19,8 @@ import pytest
 
 from dev.harness.cluster import open_blocking_channel, use_test_certificate, without_test_certificate
 from quiesce import AsyncClient, create
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from tests.support.nodes.whole_node import run_node
 
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.

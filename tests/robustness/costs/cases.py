@@ -17,10 +17,10 @@ from quiesce.limits import (
     MESSAGE_BYTES,
     RECORD_BYTES,
 )
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import record_pb2
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import records_pb2
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.record_pb2 import Expect, Operation
+from quiesce.v1.records_pb2 import Expect, Operation
 from quiesce_node.store import index_sort
 from quiesce_node.store.keys import ENTRY_RID, INDEX
 from tests.support.nodes import entries
@@ -235,19 +235,19 @@ class Case:
         target: dict[str, Any] = {"database": "people", "max_response_bytes": MESSAGE_BYTES}
         if self.command == "get":
             rids = (self._locate(number % max(self.records, 1)) for number in range(self.operations))
-            ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in rids]
-            return "Get", record_pb2.GetRequest(ids=ids, **target)
+            ids = [records_pb2.RecordId(cluster=cluster, position=position) for cluster, position in rids]
+            return "Get", records_pb2.GetRequest(ids=ids, **target)
         if self.command == "scan":
-            return "Scan", record_pb2.ScanRequest(class_name="Base", **target)
+            return "Scan", records_pb2.ScanRequest(class_name="Base", **target)
         if self.command == "index scan":
-            return "ScanIndex", record_pb2.ScanIndexRequest(database="people", index_name="i0")
+            return "ScanIndex", records_pb2.ScanIndexRequest(database="people", index_name="i0")
         if self.command == "ranges":
             starts = sorted(map(self._encode_key, range(min(self.operations, INDEX_RANGES))))
             ranges: list[Any] = [{"begin": start, "end": start + b"\xff"} for start in starts]
-            return "ReadRanges", record_pb2.ReadRangesRequest(index_name="i0", ranges=ranges, **target)
+            return "ReadRanges", records_pb2.ReadRangesRequest(index_name="i0", ranges=ranges, **target)
         count = max(min(self.operations, _MAX_LOOKUP_BYTES // len(self._build_key(0))), 1)
         keys = map(self._build_key, range(count) if self.command == "lookup" else [0] * count)
-        return "Lookup", record_pb2.LookupRequest(index_name="i0", keys=keys, limit=self.records, **target)
+        return "Lookup", records_pb2.LookupRequest(index_name="i0", keys=keys, limit=self.records, **target)
 
     def build_command(self) -> Command:
         """Return the measured command."""

@@ -8,9 +8,9 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
 from quiesce.limits import BATCH_OPERATIONS, RECORD_BYTES
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 from tests.support.nodes import entries
 
 _VERTICES, _EDGES = 6, 7

@@ -16,8 +16,8 @@ from quiesce.client.connections import ConnectionPool
 from quiesce.errors import DuplicateKey, QuiesceError, Scope, StaleVersion
 from quiesce.records import create, delete, update
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import READ_CONSISTENCY_LINEARIZABLE, READ_CONSISTENCY_STALE
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import READ_CONSISTENCY_LINEARIZABLE, READ_CONSISTENCY_STALE
 
 DATABASE = "shop"
 _CLASS = "Item"
@@ -50,7 +50,7 @@ class Item(NamedTuple):
 Contents = dict[RID, Item]
 
 
-def decode_records(records: Iterable[record_pb2.Record]) -> Contents:
+def decode_records(records: Iterable[records_pb2.Record]) -> Contents:
     return {RID(record.cluster, record.position): Item.decode(record.version, record.body) for record in records}
 
 
@@ -158,7 +158,7 @@ class Application:
     async def check_node(self, address: str) -> None:
         """Read all records of a node, by a scan and through the index. Raises QuiesceError if the node refuses."""
         min_index = self.log_indexes[-1]
-        request = record_pb2.ScanRequest(
+        request = records_pb2.ScanRequest(
             database=DATABASE, class_name=_CLASS, consistency=READ_CONSISTENCY_LINEARIZABLE
         )
         stream = self._connections.stream(address, rpc.Records.Scan.with_request(request), _READ_TIMEOUT_S)
@@ -170,7 +170,7 @@ class Application:
     async def _check_get(self, address: str, *, count: int, is_stale: bool) -> None:
         rids = {rid for rid, _ in self._draw_records(count)}
         min_index = 0 if is_stale else self.log_indexes[-1]
-        request = record_pb2.GetRequest(
+        request = records_pb2.GetRequest(
             database=DATABASE,
             ids=[rid.to_proto() for rid in rids],
             consistency=READ_CONSISTENCY_STALE if is_stale else READ_CONSISTENCY_LINEARIZABLE,
@@ -183,7 +183,7 @@ class Application:
     async def _check_lookup(self, address: str, *, count: int, is_stale: bool) -> None:
         keys = {item.key for _, item in self._draw_records(count)}
         min_index = 0 if is_stale else self.log_indexes[-1]
-        request = record_pb2.LookupRequest(
+        request = records_pb2.LookupRequest(
             database=DATABASE,
             index_name=_INDEX,
             keys=[json.dumps([key]).encode() for key in keys],
@@ -203,7 +203,7 @@ class Application:
     async def _check_answer(
         self,
         source: str,
-        records: Iterable[record_pb2.Record],
+        records: Iterable[records_pb2.Record],
         log_index: int,
         min_index: int,
         is_requested: Callable[[RID, Item], bool],

@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from quiesce.errors import QuiesceError
-from quiesce.v1 import job_pb2
-from quiesce.v1.job_pb2 import JobState
+from quiesce.v1 import jobs_pb2
+from quiesce.v1.jobs_pb2 import JobState
 from quiesce_coordinator.cluster_state.leadership import TTL_MS
 from tests.robustness.deaths.archive_crashes import VICTIMS as ARCHIVE_VICTIMS
 from tests.robustness.deaths.archive_crashes import ArchiveCrashes
@@ -132,16 +132,16 @@ class CrashInjector:
         new = [job for job in field.jobs() if job.id not in before]
         if not new and case.victim != DRILL:
             raise InvariantViolated("the backup left no job")
-        job = field.ended(new[0].id) if new else job_pb2.Job(state=job_pb2.JOB_STATE_SUCCEEDED)
+        job = field.ended(new[0].id) if new else jobs_pb2.Job(state=jobs_pb2.JOB_STATE_SUCCEEDED)
         field.expect(field.all_serve, RESTART_S + LEASE_S + MARGIN_S, "every node serves again")
-        if case.must_succeed and job.state != job_pb2.JOB_STATE_SUCCEEDED:
+        if case.must_succeed and job.state != jobs_pb2.JOB_STATE_SUCCEEDED:
             raise InvariantViolated(f"a stop has ended the backup: {job}")
         # After a failure, the preferred node is the first choice again only when a backup has succeeded on it.
         field.back_up(self._preferred if field.leader() != self._preferred else 0)
         field.check_repository()
         field.check_writers()
         return CrashResult(
-            case, job_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower(), job.attempts, back_s
+            case, jobs_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower(), job.attempts, back_s
         )
 
     def _kill_coordinator(self, point: str) -> float:
@@ -181,7 +181,7 @@ class CrashInjector:
                 raise InvariantViolated("the replica does not serve, although a node is down")
             field.start(coordinator)
             job = backup.end(120)
-            if job.state != job_pb2.JOB_STATE_SUCCEEDED or job.backup.drained:
+            if job.state != jobs_pb2.JOB_STATE_SUCCEEDED or job.backup.drained:
                 raise InvariantViolated(f"the backup of a degraded cluster: {backup.error or job}")
         finally:
             field.start(field.cluster.nodes[down])
@@ -227,7 +227,7 @@ class CrashInjector:
     def _succeeds(self, backup: Backup) -> None:
         """Check that a backup succeeds, and that the waiting client gets this result."""
         backup.end(120)
-        if backup.error is not None or backup.job.state != job_pb2.JOB_STATE_SUCCEEDED:
+        if backup.error is not None or backup.job.state != jobs_pb2.JOB_STATE_SUCCEEDED:
             raise InvariantViolated(f"the client that waited for the backup was told: {backup.error or backup.job}")
 
     def _kill_both(self, point: str) -> float:
@@ -243,7 +243,7 @@ class CrashInjector:
         took = self._back()
         field.start(coordinator)
         backup.end(120)
-        if field.ended(job_id).state != job_pb2.JOB_STATE_SUCCEEDED:
+        if field.ended(job_id).state != jobs_pb2.JOB_STATE_SUCCEEDED:
             raise InvariantViolated(f"job {job_id} was not gone on with")
         return took
 

@@ -16,7 +16,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, QuiesceError, Unavailable
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1 import job_pb2, node_pb2
+from quiesce.v1 import jobs_pb2, node_pb2
 from quiesce_core.base.failpoints import ENVIRONMENT
 from tests.robustness.deaths.history import RecordingWriter, judge
 from tests.support.e2e.people import make_database
@@ -144,7 +144,7 @@ class CrashHarness:
                 return True
         return True
 
-    def jobs(self) -> list[job_pb2.Job]:
+    def jobs(self) -> list[jobs_pb2.Job]:
         """Return the jobs, the latest first; none where no coordinator answers."""
         with self.cluster.backups(timeout_s=5) as backups:
             try:
@@ -173,25 +173,25 @@ class CrashHarness:
             raise InvariantViolated(str(error)) from None
         return time.monotonic() - began
 
-    def ended(self, job_id: str) -> job_pb2.Job:
+    def ended(self, job_id: str) -> jobs_pb2.Job:
         """Wait until a job has come to its end by itself, and return it."""
-        found: list[job_pb2.Job] = []
+        found: list[jobs_pb2.Job] = []
 
         def has() -> bool:
-            found[:] = [job for job in self.jobs() if job.id == job_id and job.state != job_pb2.JOB_STATE_RUNNING]
+            found[:] = [job for job in self.jobs() if job.id == job_id and job.state != jobs_pb2.JOB_STATE_RUNNING]
             return bool(found)
 
         self.expect(has, JOB_ENDS_S, f"job {job_id} at its end")
         return found[0]
 
-    def back_up(self, node_id: int = 0) -> job_pb2.Job:
+    def back_up(self, node_id: int = 0) -> jobs_pb2.Job:
         """Make a backup that nothing disturbs, and see it succeed."""
         try:
             with self.cluster.backups() as backups:
                 last = backups.create(node_id=node_id).wait().proto
         except QuiesceError as error:
             raise InvariantViolated(f"the next backup failed: {error.message()}") from error
-        if last.state != job_pb2.JOB_STATE_SUCCEEDED:
+        if last.state != jobs_pb2.JOB_STATE_SUCCEEDED:
             raise InvariantViolated(f"the next backup is {last}")
         return last
 
@@ -205,7 +205,7 @@ class CrashHarness:
 
     def check_repository(self) -> int:
         """Check that the snapshots are those of the jobs, and that each has the writes before its log position."""
-        succeeded = [job for job in self.jobs() if job.state == job_pb2.JOB_STATE_SUCCEEDED]
+        succeeded = [job for job in self.jobs() if job.state == jobs_pb2.JOB_STATE_SUCCEEDED]
         made = {job.snapshot_id for job in succeeded}
         # Those of a policy may have been let go.
         stay = {job.snapshot_id for job in succeeded if not job.policy}

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce.errors import QuiesceError
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from tests.robustness.deaths.harness import JOB_ENDS_S, LEASE_S, MARGIN_S, RATE, CrashHarness, InvariantViolated
 
 # After so many deaths everything is let come to rest, and looked at.
@@ -115,7 +115,7 @@ class RandomCrashes:
         field.expect(lambda: not _running(field), JOB_ENDS_S, "every job at its end")
         field.expect(field.all_serve, LEASE_S + MARGIN_S, "every node serves when no job runs")
         took = time.monotonic() - began
-        jobs = Counter(job_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower() for job in field.jobs())
+        jobs = Counter(jobs_pb2.JobState.Name(job.state).removeprefix("JOB_STATE_").lower() for job in field.jobs())
         if not jobs:
             raise InvariantViolated("there are no jobs: the storm shows nothing")
         snapshots = field.check_repository()
@@ -123,5 +123,5 @@ class RandomCrashes:
         return QuiescentState(deaths, jobs, snapshots, took)
 
 
-def _running(field: CrashHarness) -> list[job_pb2.Job]:
-    return [job for job in field.jobs() if job.state == job_pb2.JOB_STATE_RUNNING]
+def _running(field: CrashHarness) -> list[jobs_pb2.Job]:
+    return [job for job in field.jobs() if job.state == jobs_pb2.JOB_STATE_RUNNING]

@@ -17,8 +17,8 @@ from quiesce.errors import CoordinatorNotLeader, QuiesceError, Scope
 from quiesce.limits import BATCH_OPERATIONS
 from quiesce.records import create, delete
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from tests.robustness.deaths.harness import JOB_ENDS_S, REACHED_S, CrashHarness, InvariantViolated, held_at
 from tests.support.e2e.people import contents, make_database, person
 

@@ -8,8 +8,8 @@ from typing import Any
 
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import KEY_TYPES, plan_index
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField
-from quiesce.v1.record_pb2 import Record, ScanResponse
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField
+from quiesce.v1.records_pb2 import Record, ScanResponse
 from quiesce_core import _native
 from quiesce_core.orientdb.export_text import ClusterIdMapper, format_record
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord, parse_record

@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError, Message
 from dev.harness.reference_segments import decode_segment, encode_page
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, suppress_errors
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse, WriteRequest
 from quiesce_core import _native
 from quiesce_core.server import admission
 from quiesce_core.snapshot.pages import PAGE_POSITIONS

@@ -7,7 +7,7 @@ from functools import partial
 from random import Random
 
 from quiesce import RID, Database, Key, Record, create, create_edge, delete, update
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 from tests.robustness.graphs.model import Action, Changes, Edge, Graph, Vertex, select_edges
 
 EDGE_CLASSES = ("Follows", "Likes")

@@ -12,7 +12,7 @@ from quiesce import AsyncClient
 from quiesce.client import WriteResult
 from quiesce.errors import QuiesceError
 from quiesce.records import RID, Record, encode_key
-from quiesce.v1.record_pb2 import Operation, WriteRequest, WriteResponse
+from quiesce.v1.records_pb2 import Operation, WriteRequest, WriteResponse
 from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
 from tests.robustness.nemesis.raw_client import LINEARIZABLE, RawClient
 from tests.robustness.nemesis.workload_context import WorkloadContext

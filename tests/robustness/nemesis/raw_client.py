@@ -8,8 +8,8 @@ from random import Random
 from quiesce import RID
 from quiesce.client.connections import ConnectionPool
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.v1 import node_pb2, record_pb2
-from quiesce.v1.record_pb2 import (
+from quiesce.v1 import node_pb2, records_pb2
+from quiesce.v1.records_pb2 import (
     GetResponse,
     LookupResponse,
     OpenSessionResponse,
@@ -21,8 +21,8 @@ from quiesce.v1.record_pb2 import (
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from tests.robustness.nemesis.nodes import Nodes
 
-STALE = record_pb2.READ_CONSISTENCY_STALE
-LINEARIZABLE = record_pb2.READ_CONSISTENCY_LINEARIZABLE
+STALE = records_pb2.READ_CONSISTENCY_STALE
+LINEARIZABLE = records_pb2.READ_CONSISTENCY_LINEARIZABLE
 
 
 class RawClient:
@@ -60,12 +60,14 @@ class RawClient:
         timeout_s: float = 2.0,
     ) -> GetResponse:
         address = self._addresses[node]
-        request = record_pb2.GetRequest(database=database, ids=[rid.to_proto() for rid in ids], consistency=consistency)
+        request = records_pb2.GetRequest(
+            database=database, ids=[rid.to_proto() for rid in ids], consistency=consistency
+        )
         return await self._connections.call(address, rpc.Records.Get.with_request(request), timeout_s)
 
     async def lookup(self, node: int, database: str, index: str, key: bytes, timeout_s: float = 2.0) -> LookupResponse:
         address = self._addresses[node]
-        request = record_pb2.LookupRequest(database=database, index_name=index, keys=[key], consistency=LINEARIZABLE)
+        request = records_pb2.LookupRequest(database=database, index_name=index, keys=[key], consistency=LINEARIZABLE)
         return await self._connections.call(address, rpc.Records.Lookup.with_request(request), timeout_s)
 
     async def write(self, node: int, request: WriteRequest, timeout_s: float = 3.0) -> WriteResponse:
@@ -74,13 +76,13 @@ class RawClient:
 
     async def open_session(self, node: int, timeout_s: float = 3.0) -> OpenSessionResponse:
         address = self._addresses[node]
-        request = record_pb2.OpenSessionRequest(client="nemesis")
+        request = records_pb2.OpenSessionRequest(client="nemesis")
         return await self._connections.call(address, rpc.Records.OpenSession.with_request(request), timeout_s)
 
     async def scan(
         self, node: int, database: str, consistency: ReadConsistency.ValueType, timeout_s: float = 5.0
     ) -> Sequence[ScanResponse]:
         address = self._addresses[node]
-        request = record_pb2.ScanRequest(database=database, whole_database=True, consistency=consistency)
+        request = records_pb2.ScanRequest(database=database, whole_database=True, consistency=consistency)
         batches = self._connections.stream(address, rpc.Records.Scan.with_request(request), timeout_s)
         return [batch async for batch in batches]

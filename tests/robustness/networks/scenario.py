@@ -28,7 +28,7 @@ from quiesce.client.admin import to_status_protos
 from quiesce.errors import QuiesceError, suppress_errors
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.base.store_timeouts import TEST_VARIABLE
 from quiesce_core.repository import Repository, open_repository

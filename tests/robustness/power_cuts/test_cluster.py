@@ -19,7 +19,7 @@ from quiesce.errors import QuiesceError
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.snapshots.targets import resolve_target

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.peer_pb2 import LogEntry, Membership, Outcome
-from quiesce.v1.record_pb2 import WriteRequest
+from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import ReplicatedState
 from quiesce_node.state.membership import list_voter_ids

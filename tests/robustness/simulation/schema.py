@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1.record_pb2 import Create, Delete, Operation, RecordKind, Update
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1.records_pb2 import Create, Delete, Operation, RecordKind, Update
 
 DATABASE = "bank"
 # The name of an index that the clients create and drop while they write.

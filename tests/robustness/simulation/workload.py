@@ -9,10 +9,10 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from quiesce.records.changes import ChangePosition
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import node_pb2
 from quiesce.v1.peer_pb2 import Command, Outcome
-from quiesce.v1.record_pb2 import Operation, RecordId, WriteRequest
+from quiesce.v1.records_pb2 import Operation, RecordId, WriteRequest
 from quiesce_node.store import StoreView
 from tests.robustness.simulation import schema
 from tests.robustness.simulation.clients import SimulatedClient

@@ -29,8 +29,8 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
 from quiesce.sql.scripts import run_script
 from quiesce.sql.writes import changes as sql_changes
-from quiesce.v1.record_pb2 import Operation
-from quiesce.v1.recovery_pb2 import RecoveryReport
+from quiesce.v1.records_pb2 import Operation
+from quiesce.v1.recovery_job_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import to_json
 from quiesce_core.base import failpoints

@@ -18,7 +18,7 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotLeader, QuiesceError, WrongCluster
-from quiesce.v1 import database_pb2, database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
+from quiesce.v1 import databases_pb2, databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc
 from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.server import RpcServer
@@ -43,7 +43,7 @@ class ScriptedServers:
         self.opened_sessions = 0
         # What was applied, in order: (session, sequence).
         self.applied: list[tuple[int, int]] = []
-        self.last_write = record_pb2.WriteRequest()
+        self.last_write = records_pb2.WriteRequest()
         # Writes with operations get no answer: "before" they are applied, or "after" it.
         self.silent = ""
         # Writes that wait, by sequence, however often they are sent.
@@ -77,7 +77,7 @@ class ScriptedServers:
             raise reasons.build_error_from_reason(outcome.failure.reason, dict(outcome.failure.fields))
         return outcome
 
-    def write(self, request: record_pb2.WriteRequest) -> record_pb2.WriteResponse:
+    def write(self, request: records_pb2.WriteRequest) -> records_pb2.WriteResponse:
         self.last_write = request
         response = self.apply(Command(write=request)).write
         # The answer to a repeated request has the index of the first one.
@@ -85,7 +85,7 @@ class ScriptedServers:
             self.applied.append((request.session_id, request.sequence))
         return response
 
-    def alter(self, changes: Sequence[database_pb2.SchemaChange]) -> database_pb2.Database:
+    def alter(self, changes: Sequence[databases_pb2.SchemaChange]) -> databases_pb2.Database:
         self.apply(entries.alter(*changes, database="d"))
         return self.schema.definition
 
@@ -122,9 +122,9 @@ class ScriptedNode:
 
     async def start(self) -> None:
         server = RpcServer(self.address)
-        record_pb2_grpc.add_RecordsServicer_to_server(_Records(self), server.grpc)
+        records_pb2_grpc.add_RecordsServicer_to_server(_Records(self), server.grpc)
         node_pb2_grpc.add_NodeServicer_to_server(NodeService(self), server.grpc)
-        database_pb2_grpc.add_DatabasesServicer_to_server(_Databases(self), server.grpc)
+        databases_pb2_grpc.add_DatabasesServicer_to_server(_Databases(self), server.grpc)
         self.address = f"127.0.0.1:{await server.start([])}"
         self._server = server
 
@@ -193,16 +193,16 @@ class _Services:
         return answer
 
 
-class _Records(_Services, record_pb2_grpc.RecordsServicer):
-    async def Get(self, request: record_pb2.GetRequest, context: Any) -> record_pb2.GetResponse:  # noqa: N802
+class _Records(_Services, records_pb2_grpc.RecordsServicer):
+    async def Get(self, request: records_pb2.GetRequest, context: Any) -> records_pb2.GetResponse:  # noqa: N802
         records = [
-            record_pb2.Record(cluster=i.cluster, position=i.position, version=1, kind=1, body=b"{}")
+            records_pb2.Record(cluster=i.cluster, position=i.position, version=1, kind=1, body=b"{}")
             for i in request.ids
         ]
-        return await self._unary("Get", context, lambda: record_pb2.GetResponse(index=1, records=records))
+        return await self._unary("Get", context, lambda: records_pb2.GetResponse(index=1, records=records))
 
-    async def Write(self, request: record_pb2.WriteRequest, context: Any) -> record_pb2.WriteResponse:  # noqa: N802
-        def work() -> record_pb2.WriteResponse:
+    async def Write(self, request: records_pb2.WriteRequest, context: Any) -> records_pb2.WriteResponse:  # noqa: N802
+        def work() -> records_pb2.WriteResponse:
             self._node.lead()
             return self._node.cluster.write(request)
 
@@ -219,14 +219,14 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
     async def Combine(self, request: Any, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         self._node.calls.append("Combine")
 
-        async def part(place: int, kind: str, one: Any) -> record_pb2.CombineResponse:
-            answer = record_pb2.CombineResponse.Part(place=place)
+        async def part(place: int, kind: str, one: Any) -> records_pb2.CombineResponse:
+            answer = records_pb2.CombineResponse.Part(place=place)
             try:
                 found = await {"get": self.Get, "write": self.Write}[kind](one, context)
                 getattr(answer, kind).CopyFrom(found)
             except QuiesceError as error:
-                answer.error.CopyFrom(record_pb2.Error(reason=error.reason, metadata=error.fields))
-            return record_pb2.CombineResponse(parts=[answer])
+                answer.error.CopyFrom(records_pb2.Error(reason=error.reason, metadata=error.fields))
+            return records_pb2.CombineResponse(parts=[answer])
 
         kinds = [(place, one.WhichOneof("request"), one) for place, one in enumerate(request.parts)]
         tasks = [asyncio.create_task(part(place, kind, getattr(one, kind))) for place, kind, one in kinds]
@@ -239,56 +239,56 @@ class _Records(_Services, record_pb2_grpc.RecordsServicer):
             else:
                 yield found
 
-    async def OpenSession(self, request: Any, context: Any) -> record_pb2.OpenSessionResponse:  # noqa: N802
-        def work() -> record_pb2.OpenSessionResponse:
+    async def OpenSession(self, request: Any, context: Any) -> records_pb2.OpenSessionResponse:  # noqa: N802
+        def work() -> records_pb2.OpenSessionResponse:
             self._node.lead()
             self._node.cluster.opened_sessions += 1
             return self._node.cluster.apply(Command(open_session=request)).open_session
 
         return await self._unary("OpenSession", context, work)
 
-    async def Scan(self, request: record_pb2.ScanRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+    async def Scan(self, request: records_pb2.ScanRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         node = self._node
         try:
             await node.enter("Scan", context)
             node.cluster.min_indexes.append(request.min_index)
             first = request.after.position + 1 if request.HasField("after") else 0
             for position in range(first, node.batches):
-                record = record_pb2.Record(cluster=RECORD_CLUSTER, position=position, version=1, kind=1, body=b"{}")
-                yield record_pb2.ScanResponse(index=41, records=[record])
+                record = records_pb2.Record(cluster=RECORD_CLUSTER, position=position, version=1, kind=1, body=b"{}")
+                yield records_pb2.ScanResponse(index=41, records=[record])
                 await node.leave("Scan")
         except _ResponseLost as lost:
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(lost))
 
-    async def OpenView(self, request: record_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
+    async def OpenView(self, request: records_pb2.OpenViewRequest, context: Any) -> AsyncIterator[Any]:  # noqa: N802
         await self._node.enter("OpenView", context)
         if self._node.views == self._node.max_views:
             raise reasons.node_overloaded(node_id=self._node.node_id, detail="busy", retry_ms=10)
         database = self._node.cluster.schema.definition
         self._node.views += 1
         try:
-            yield record_pb2.OpenViewResponse(index=41, view=self._node.node_id, database=database)
+            yield records_pb2.OpenViewResponse(index=41, view=self._node.node_id, database=database)
             await self._node.leave("OpenView")
             await asyncio.sleep(60)
         finally:
             self._node.views -= 1
 
 
-class _Databases(_Services, database_pb2_grpc.DatabasesServicer):
-    async def Create(self, request: Any, context: Any) -> database_pb2.Database:  # noqa: N802
-        def work() -> database_pb2.Database:
+class _Databases(_Services, databases_pb2_grpc.DatabasesServicer):
+    async def Create(self, request: Any, context: Any) -> databases_pb2.Database:  # noqa: N802
+        def work() -> databases_pb2.Database:
             self._node.lead()
-            return database_pb2.Database(name=request.name, request_id=request.request_id)
+            return databases_pb2.Database(name=request.name, request_id=request.request_id)
 
         return await self._unary("Create", context, work)
 
-    async def Drop(self, _request: Any, context: Any) -> database_pb2.DropDatabaseResponse:  # noqa: N802
-        return await self._unary("Drop", context, database_pb2.DropDatabaseResponse)
+    async def Drop(self, _request: Any, context: Any) -> databases_pb2.DropDatabaseResponse:  # noqa: N802
+        return await self._unary("Drop", context, databases_pb2.DropDatabaseResponse)
 
-    async def AlterSchema(self, request: Any, context: Any) -> database_pb2.Database:  # noqa: N802
+    async def AlterSchema(self, request: Any, context: Any) -> databases_pb2.Database:  # noqa: N802
         return await self._unary("AlterSchema", context, lambda: self._node.cluster.alter(request.changes))
 
-    async def Get(self, _request: Any, context: Any) -> database_pb2.Database:  # noqa: N802
+    async def Get(self, _request: Any, context: Any) -> databases_pb2.Database:  # noqa: N802
         return await self._unary("GetDatabase", context, lambda: self._node.cluster.schema.definition)
 
 

@@ -18,9 +18,9 @@ from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.syntax import Select
-from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import Database, PreserveSection, SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1 import records_pb2
+from quiesce.v1.databases_pb2 import Database, PreserveSection, SchemaChange
+from quiesce.v1.records_pb2 import Operation
 from tests.support.cleanup import call_after_test
 from tests.support.cluster.in_process import InProcessCluster
 from tests.support.nodes import entries
@@ -112,7 +112,7 @@ class SqlDatabase:
         renamed.CopyFrom(definition or self.schema.definition)
         renamed.name = NAME
         messages = (
-            record_pb2.Record(
+            records_pb2.Record(
                 cluster=rid.cluster,
                 position=rid.position,
                 version=record.version,

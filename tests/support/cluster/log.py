@@ -13,7 +13,7 @@ from quiesce.errors import NotLeader
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
 from quiesce.v1.peer_pb2 import Command, Outcome
-from quiesce.v1.record_pb2 import WriteRequest
+from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_node.raft.node import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState
 from tests.support.cluster.network import Listener

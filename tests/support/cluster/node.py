@@ -13,7 +13,7 @@ from dev.harness.waiting import async_until
 from quiesce.errors import QuiesceError
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
-from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
+from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.snapshot.lineage import Lineage
@@ -92,9 +92,9 @@ class NodeServices(Services):
         changes = ChangesService(
             calls, consensus, state, proposals, scheduler, get_limit_bytes=lambda: CHANGE_LOG_BYTES, stall_s=_STALL_S
         )
-        record_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
-        database_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
-        change_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
+        records_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
+        databases_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
+        changes_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
         node_pb2_grpc.add_NodeServicer_to_server(self._build_node_service(lineage, calls, latencies), self.grpc)
 
     def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:

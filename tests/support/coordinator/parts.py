@@ -10,8 +10,8 @@ from typing import Any
 from unittest.mock import AsyncMock
 
 from quiesce.text import DAY_MS
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_coordinator.api.snapshots import SnapshotsService
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.cluster_state.leadership import Leadership, run_while_leading

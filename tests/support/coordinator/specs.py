@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from quiesce.v1.policy_pb2 import PolicySpec, Schedule
+from quiesce.v1.policies_pb2 import PolicySpec, Schedule
 from quiesce_coordinator.policies.spec import normalize_spec
 
 

@@ -11,10 +11,10 @@ import pytest
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.v1.change_pb2 import StandbySource
+from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.recovery_pb2 import OnConflict, RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import resolve_undo

@@ -11,8 +11,8 @@ from typing import Any
 import pyarrow.parquet as pq
 
 from quiesce.records import RID, Document, decode_document
-from quiesce.v1.database_pb2 import Database, PropertyDefinition
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse
+from quiesce.v1.databases_pb2 import Database, PropertyDefinition
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Record, ScanResponse
 from quiesce_cli.parquet.destination import MANIFEST, ExportDestination
 from quiesce_cli.parquet.exporter import ParquetManifest, export_parquet
 from quiesce_core.base.paths import Bucket

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from decimal import Decimal
 from pathlib import Path
 
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.orientdb.reader import ExportReader, ExportSection
 from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.records.lossless_json import JsonPairs

@@ -7,7 +7,7 @@ from typing import Any
 from unittest import mock
 
 from quiesce.records import RID, Document, LinkBag, encode_document
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     Database,
     DatabaseState,
@@ -17,7 +17,7 @@ from quiesce.v1.database_pb2 import (
     RecordCluster,
 )
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from tests.support.cluster import InProcessCluster
 from tests.support.nodes import entries

@@ -18,7 +18,14 @@ from quiesce.errors import suppress_errors
 from quiesce.records import RID, RawRecord
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.v1.recovery_pb2 import OnConflict, PartChanges, PartReport, PlannedRecord, RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import (
+    OnConflict,
+    PartChanges,
+    PartReport,
+    PlannedRecord,
+    RecoverRequest,
+    RecoveryReport,
+)
 from quiesce_cli.terminal.console.database_check import check_database
 from quiesce_core.recovery import checks, worksheet, writer
 from quiesce_core.recovery.attempt import RecoveryAttempt

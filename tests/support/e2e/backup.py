@@ -15,8 +15,8 @@ from quiesce.client.loop_thread import run_coroutine
 from quiesce.errors import QuiesceError
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1 import job_pb2, node_pb2
-from quiesce.v1.job_pb2 import JobProgress
+from quiesce.v1 import jobs_pb2, node_pb2
+from quiesce.v1.jobs_pb2 import JobProgress
 from quiesce_coordinator.cluster_state.job_store import decode_job
 from quiesce_core.schema.system import SYSTEM
 from tests.support.e2e.people import DATABASE, contents
@@ -48,26 +48,26 @@ class Backup(threading.Thread):
                 self.error = error
 
     @property
-    def job(self) -> job_pb2.Job:
+    def job(self) -> jobs_pb2.Job:
         """The job at its start or its end, with the latest step. `fetch_job` returns the whole current state."""
-        job = job_pb2.Job()
+        job = jobs_pb2.Job()
         for update in self.seen[:]:
             if update.HasField("job"):
                 job.CopyFrom(update.job)
             job.step = update.step
         return job
 
-    def wait_for(self, step: str) -> job_pb2.Job:
+    def wait_for(self, step: str) -> jobs_pb2.Job:
         until(lambda: self.job.step == step or not self.is_alive(), 20, f"the step {step}")
         assert self.job.step == step, f"{self.job} {self.error}"
         return self.fetch_job()
 
-    def fetch_job(self) -> job_pb2.Job:
+    def fetch_job(self) -> jobs_pb2.Job:
         """Ask the coordinator for the whole current state of the job."""
         with self.cluster.backups() as backups:
             return backups.get(self.job.id).proto
 
-    def recorded(self) -> job_pb2.Job:
+    def recorded(self) -> jobs_pb2.Job:
         """Wait until it uploads, and the cluster has stored that."""
         job = self.wait_for("snapshot")
 
@@ -79,7 +79,7 @@ class Backup(threading.Thread):
             until(stored, 10, "the step in the record of the job")
         return job
 
-    def end(self, timeout_s: float = 60) -> job_pb2.Job:
+    def end(self, timeout_s: float = 60) -> jobs_pb2.Job:
         # On a busy machine, each worker first gets almost no processor time.
         self.join(PATIENCE * timeout_s)
         assert not self.is_alive(), "the backup hangs"

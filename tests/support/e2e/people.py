@@ -10,7 +10,7 @@ from dev.harness.waiting import until
 from quiesce import RID, Client
 from quiesce.errors import OutcomeUnknown, QuiesceError
 from quiesce.records import create, update
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
 
 DATABASE = "people"
 # Without a pause between their writes, writers would take most of the processor from what is tested.

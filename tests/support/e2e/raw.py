@@ -15,7 +15,7 @@ from dev.harness.waiting import async_until
 from quiesce.errors import QuiesceError
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import Metadata, build_auth_metadata
-from quiesce.v1 import database_pb2_grpc, node_pb2, node_pb2_grpc, record_pb2_grpc
+from quiesce.v1 import databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2_grpc
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
 T = TypeVar("T")
@@ -62,8 +62,8 @@ class RawNode:
         self.address = address
         self._channel = cast("grpc.aio.Channel", _Identified(open_channel(address, get_daemon_credentials())))
         self.node = node_pb2_grpc.NodeStub(self._channel)
-        self.records = record_pb2_grpc.RecordsStub(self._channel)
-        self.databases = database_pb2_grpc.DatabasesStub(self._channel)
+        self.records = records_pb2_grpc.RecordsStub(self._channel)
+        self.databases = databases_pb2_grpc.DatabasesStub(self._channel)
 
     async def __aenter__(self) -> Self:
         return self

@@ -18,7 +18,7 @@ from dev.harness.daemon import SMALL_BALLAST, Daemon
 from quiesce import Client, reasons
 from quiesce.errors import DeadlineExceeded, NoLeader, OutcomeUnknown, QuiesceError, is_error
 from quiesce.records import RID, create_blob
-from quiesce.v1.database_pb2 import RecordCluster, SchemaChange
+from quiesce.v1.databases_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import DiskSpace
 from quiesce_core.base.paths import read_free_bytes
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quiesce.v1.access_pb2 import ROLE_WRITER, TokenInfo, User
+from quiesce.v1.access_pb2 import ROLE_WRITER
 from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
+from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.maintenance.copying import copy_snapshot

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from quiesce.v1 import node_pb2, peer_pb2, record_pb2
+from quiesce.v1 import node_pb2, peer_pb2, records_pb2
 from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity
 from quiesce_node.offline.check_files import read_entries_after
@@ -112,7 +112,7 @@ def commands() -> list[list[peer_pb2.Command]]:
                 new_index("Note", "topic", kind="DICTIONARY"),
             )
         ],
-        [command(10, open_session=record_pb2.OpenSessionRequest(client="test"))],
+        [command(10, open_session=records_pb2.OpenSessionRequest(client="test"))],
     ]
     session = (INITIAL_INDEX + 4) << 16
     for number in range(60):

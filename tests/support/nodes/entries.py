@@ -12,8 +12,8 @@ from typing import Any
 
 from quiesce import reasons
 from quiesce.errors import NotApplied
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import node_pb2, peer_pb2, record_pb2
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import node_pb2, peer_pb2, records_pb2
 from quiesce_node.index_build.steps import iter_build_steps
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store import SnapshotReader, keys
@@ -21,8 +21,8 @@ from quiesce_node.store.engine import FAMILIES, PAGES
 from quiesce_node.store.store import Store, StoreFileSystem
 from quiesce_node.store.view import StoreView
 
-DOCUMENT = record_pb2.RECORD_KIND_DOCUMENT
-BLOB = record_pb2.RECORD_KIND_BLOB
+DOCUMENT = records_pb2.RECORD_KIND_DOCUMENT
+BLOB = records_pb2.RECORD_KIND_BLOB
 # The commands whose errors tell a client that nothing was applied.
 CLIENT_COMMANDS = {"write", "create_database", "drop_database", "alter_schema", "publish_database"}
 # An earlier copy of the same write may have been applied.
@@ -49,43 +49,45 @@ def body(class_name: str | None = None, **fields: Any) -> bytes:
     return json.dumps(document, ensure_ascii=False).encode()
 
 
-def create(class_name: str, **fields: Any) -> record_pb2.Operation:
-    return record_pb2.Operation(
-        create=record_pb2.Create(class_name=class_name, kind=DOCUMENT, body=body(class_name, **fields))
+def create(class_name: str, **fields: Any) -> records_pb2.Operation:
+    return records_pb2.Operation(
+        create=records_pb2.Create(class_name=class_name, kind=DOCUMENT, body=body(class_name, **fields))
     )
 
 
-def create_in(cluster: int, raw: bytes, kind: Any = DOCUMENT, **place: Any) -> record_pb2.Operation:
-    return record_pb2.Operation(create=record_pb2.Create(cluster=cluster, kind=kind, body=raw, **place))
+def create_in(cluster: int, raw: bytes, kind: Any = DOCUMENT, **place: Any) -> records_pb2.Operation:
+    return records_pb2.Operation(create=records_pb2.Create(cluster=cluster, kind=kind, body=raw, **place))
 
 
-def fill(cluster: int, *records: tuple[int, int, bytes], kind: Any = DOCUMENT) -> record_pb2.Operation:
+def fill(cluster: int, *records: tuple[int, int, bytes], kind: Any = DOCUMENT) -> records_pb2.Operation:
     """Records of an import: position, version, body."""
     positions, versions, bodies = zip(*records, strict=True) if records else ((), (), ())
-    return record_pb2.Operation(
-        fill=record_pb2.Fill(cluster=cluster, kind=kind, positions=positions, versions=versions, bodies=bodies)
+    return records_pb2.Operation(
+        fill=records_pb2.Fill(cluster=cluster, kind=kind, positions=positions, versions=versions, bodies=bodies)
     )
 
 
-def update(cluster: int, position: int, raw: bytes, version: int | None = None) -> record_pb2.Operation:
-    return record_pb2.Operation(
-        update=record_pb2.Update(cluster=cluster, position=position, body=raw, expected_version=version)
+def update(cluster: int, position: int, raw: bytes, version: int | None = None) -> records_pb2.Operation:
+    return records_pb2.Operation(
+        update=records_pb2.Update(cluster=cluster, position=position, body=raw, expected_version=version)
     )
 
 
-def put(cluster: int, position: int, raw: bytes, version: int = 0, **fields: Any) -> record_pb2.Operation:
+def put(cluster: int, position: int, raw: bytes, version: int = 0, **fields: Any) -> records_pb2.Operation:
     fields = {"kind": DOCUMENT, **fields}
-    return record_pb2.Operation(
-        put=record_pb2.Put(cluster=cluster, position=position, body=raw, expected_version=version, **fields)
+    return records_pb2.Operation(
+        put=records_pb2.Put(cluster=cluster, position=position, body=raw, expected_version=version, **fields)
     )
 
 
-def delete(cluster: int, position: int, version: int | None = None) -> record_pb2.Operation:
-    return record_pb2.Operation(delete=record_pb2.Delete(cluster=cluster, position=position, expected_version=version))
+def delete(cluster: int, position: int, version: int | None = None) -> records_pb2.Operation:
+    return records_pb2.Operation(
+        delete=records_pb2.Delete(cluster=cluster, position=position, expected_version=version)
+    )
 
 
-def write(*operations: record_pb2.Operation, database: str = "people", time_ms: int = 0, **session: int) -> Any:
-    request = record_pb2.WriteRequest(database=database, operations=operations, **session)
+def write(*operations: records_pb2.Operation, database: str = "people", time_ms: int = 0, **session: int) -> Any:
+    request = records_pb2.WriteRequest(database=database, operations=operations, **session)
     return command(time_ms, write=request)
 
 
@@ -199,7 +201,7 @@ class Replica:
         assert not [outcome for outcome in outcomes if outcome.HasField("failure")]
         return outcomes
 
-    def write(self, *operations: record_pb2.Operation, **fields: Any) -> peer_pb2.Outcome:
+    def write(self, *operations: records_pb2.Operation, **fields: Any) -> peer_pb2.Outcome:
         return self(write(*operations, **fields))[0]
 
     def apply_refused(self, *commands: peer_pb2.Command) -> tuple[str, dict[str, str]]:
@@ -270,7 +272,7 @@ def read_page_stamps(replica: Replica) -> dict[tuple[int, int], int]:
 
 def scan_cluster(
     view: StoreView, database: str, cluster: int, after: int | None = None
-) -> Iterator[list[record_pb2.Record]]:
+) -> Iterator[list[records_pb2.Record]]:
     """Return the batches of `scan_packed`, decoded."""
     batches = view.scan_packed(database, cluster, after)
-    return (list(record_pb2.ScanResponse.FromString(batch.wire).records) for batch in batches)
+    return (list(records_pb2.ScanResponse.FromString(batch.wire).records) for batch in batches)

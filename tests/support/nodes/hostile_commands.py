@@ -5,8 +5,8 @@ from typing import Any
 from hypothesis import strategies as st
 
 from quiesce.indexing import KEY_TYPES
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import node_pb2, peer_pb2, record_pb2
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import node_pb2, peer_pb2, records_pb2
 from quiesce_core.schema.constraints import PROPERTY_TYPES
 from tests.support.nodes.entries import (
     BLOB,
@@ -231,18 +231,18 @@ def maybe(values: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
 BODIES = st.one_of(good_bodies(), good_bodies(), good_bodies(), bodies())
 KINDS = mostly(st.just(DOCUMENT), st.just(BLOB) | ENUMS)
 CREATES = st.builds(
-    record_pb2.Create, cluster=CLUSTERS, kind=KINDS, body=BODIES, position=maybe(POSITIONS)
-) | st.builds(record_pb2.Create, class_name=st.just("A"), kind=KINDS, body=BODIES)
+    records_pb2.Create, cluster=CLUSTERS, kind=KINDS, body=BODIES, position=maybe(POSITIONS)
+) | st.builds(records_pb2.Create, class_name=st.just("A"), kind=KINDS, body=BODIES)
 
 
 @st.composite
-def fills(draw: st.DrawFn) -> record_pb2.Fill:
+def fills(draw: st.DrawFn) -> records_pb2.Fill:
     """Mostly whole ones; some with parts missing, out of order, or twice."""
     one = st.tuples(mostly(st.integers(0, 9), POSITIONS), mostly(st.just(1), U32), BODIES)
     records = draw(st.lists(one, max_size=4))
     if draw(st.integers(0, 4)):
         records = sorted({one[0]: one for one in records}.values())
-    found = record_pb2.Fill(cluster=draw(CLUSTERS), kind=draw(KINDS))
+    found = records_pb2.Fill(cluster=draw(CLUSTERS), kind=draw(KINDS))
     found.positions.extend(one[0] for one in records)
     found.versions.extend(one[1] for one in records[draw(mostly(st.just(0), st.just(1))) :])
     found.bodies.extend(one[2] for one in records)
@@ -250,20 +250,20 @@ def fills(draw: st.DrawFn) -> record_pb2.Fill:
 
 
 OPERATIONS = st.one_of(
-    st.builds(record_pb2.Operation, fill=fills()),
-    st.builds(record_pb2.Operation, create=CREATES),
+    st.builds(records_pb2.Operation, fill=fills()),
+    st.builds(records_pb2.Operation, create=CREATES),
     st.builds(
-        record_pb2.Operation,
+        records_pb2.Operation,
         update=st.builds(
-            record_pb2.Update, cluster=CLUSTERS, position=POSITIONS, expected_version=maybe(U32), body=BODIES
+            records_pb2.Update, cluster=CLUSTERS, position=POSITIONS, expected_version=maybe(U32), body=BODIES
         ),
     ),
     st.builds(
-        record_pb2.Operation,
-        delete=st.builds(record_pb2.Delete, cluster=CLUSTERS, position=POSITIONS, expected_version=maybe(U32)),
+        records_pb2.Operation,
+        delete=st.builds(records_pb2.Delete, cluster=CLUSTERS, position=POSITIONS, expected_version=maybe(U32)),
     ),
-    CREATES.map(lambda create: record_pb2.Operation(create=create)),
-    st.just(record_pb2.Operation()) | CREATES.map(lambda create: record_pb2.Operation(create=create)),
+    CREATES.map(lambda create: records_pb2.Operation(create=create)),
+    st.just(records_pb2.Operation()) | CREATES.map(lambda create: records_pb2.Operation(create=create)),
 )
 PROPERTIES = st.builds(
     db.PropertyDefinition,
@@ -338,7 +338,7 @@ CHANGES = st.one_of(
 )
 SESSIONS = mostly(st.sampled_from((0, 0, 0, 1 << 16)), U64)
 WRITES = st.builds(
-    record_pb2.WriteRequest,
+    records_pb2.WriteRequest,
     database=DATABASES,
     operations=st.lists(OPERATIONS, min_size=1, max_size=3),
     session_id=SESSIONS,
@@ -366,7 +366,7 @@ MEMBERSHIP_CHANGES = st.one_of(
     st.just(peer_pb2.MembershipChange()),
 )
 KINDS_OF_COMMAND: dict[str, st.SearchStrategy[Any]] = {
-    "open_session": st.builds(record_pb2.OpenSessionRequest, client=TEXTS),
+    "open_session": st.builds(records_pb2.OpenSessionRequest, client=TEXTS),
     "write": WRITES,
     "create_database": st.builds(db.CreateDatabaseRequest, name=DATABASES, importing=st.booleans()),
     "drop_database": st.builds(db.DropDatabaseRequest, name=mostly(st.just("filling"), DATABASES)),
@@ -414,7 +414,7 @@ def prelude() -> list[peer_pb2.Command]:
     """Two databases with something in them, so that not everything fails at its name."""
     part = db.IndexField(name="k", key_type="ANY")
     return [
-        command(open_session=record_pb2.OpenSessionRequest(client="c")),
+        command(open_session=records_pb2.OpenSessionRequest(client="c")),
         new_database(),
         new_database("filling", importing=True),
         alter(

@@ -7,8 +7,8 @@ from collections.abc import Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
-from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import RecordId
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import RecordId
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import AdmissionController
 from quiesce_node.api.records import RecordsService
@@ -93,7 +93,7 @@ class FakeRecordsNode:
     async def open_client_view(self) -> tuple[int, asyncio.Task[None]]:
         """Open a view. Return its id, and the call that holds it."""
         call = FakeCallContext()
-        holding = asyncio.create_task(self.service.OpenView(record_pb2.OpenViewRequest(database="people"), call))
+        holding = asyncio.create_task(self.service.OpenView(records_pb2.OpenViewRequest(database="people"), call))
         answered = asyncio.create_task(call.answered.wait())
         await asyncio.wait({holding, answered}, return_when=asyncio.FIRST_COMPLETED)
         answered.cancel()
@@ -102,14 +102,14 @@ class FakeRecordsNode:
         return call.written[0].view, holding
 
     async def count_records(self, view: int = 0) -> int:
-        request = record_pb2.GetRequest(database="people", ids=IDS, view=view)
+        request = records_pb2.GetRequest(database="people", ids=IDS, view=view)
         return len((await self.service.Get(request, FakeCallContext())).records)
 
     async def scan(self, view: int, call: FakeCallContext) -> int:
         """Scan the records through a view, and return their number."""
-        request = record_pb2.ScanRequest(database="people", cluster=6, view=view)
+        request = records_pb2.ScanRequest(database="people", cluster=6, view=view)
         await self.service.Scan(request, call)
-        return sum(len(record_pb2.ScanResponse.FromString(one).records) for one in call.written)
+        return sum(len(records_pb2.ScanResponse.FromString(one).records) for one in call.written)
 
 
 class InlineExecutor(ThreadPoolExecutor):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeRoleRequest, Replication, StandbySource
+from quiesce.v1.changes_pb2 import ApplyChangesRequest, ChangeRoleRequest, Replication, StandbySource
 from quiesce.v1.peer_pb2 import Command
 from quiesce_coordinator.standby.follower import FileRequests, read_next_file
 from quiesce_node.offline.restore import restore_node

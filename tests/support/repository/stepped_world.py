@@ -12,7 +12,7 @@ import msgspec
 from dev.harness.reference_segments import PAGE_POSITIONS
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapshot, is_error, suppress_errors
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers, open_repository
 from quiesce_core.repository.maintenance.garbage import (

@@ -14,10 +14,10 @@ from google.protobuf.message import Message
 from quiesce import models
 from quiesce.rpc.conversion import to_model
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import Job, JobState
+from quiesce.v1.jobs_pb2 import Job, JobState
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce.v1.policy_pb2 import Policy, PolicySpec, RetentionRules, Schedule
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.policies_pb2 import Policy, PolicySpec, RetentionRules, Schedule
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.terminal.main import cli, run
 
 # As long as they become in practice.

@@ -14,16 +14,16 @@ from pydantic import TypeAdapter
 from quiesce import Coordinator, models
 from quiesce.errors import InvalidRequest
 from quiesce.records import to_json
-from quiesce.v1 import access_pb2, job_pb2, policy_pb2
+from quiesce.v1 import jobs_pb2, policies_pb2, users_pb2
 
 STARTED = datetime(2023, 11, 14, 22, 13, 20, 123_000, tzinfo=UTC)
 JOB = models.Job.from_proto(
-    job_pb2.Job(
+    jobs_pb2.Job(
         id="j1",
-        state=job_pb2.JOB_STATE_RUNNING,
+        state=jobs_pb2.JOB_STATE_RUNNING,
         started_ms=1_700_000_000_123,
         request_digest=b"\xff",
-        progress=job_pb2.StepProgress(remaining_ms=1_500),
+        progress=jobs_pb2.StepProgress(remaining_ms=1_500),
     )
 )
 
@@ -50,12 +50,12 @@ def test_other_libraries_see_the_fields() -> None:
 
 def test_unknown_and_extreme_values_stay_readable() -> None:
     spec: Any = {"name": "nightly", "drain": 99, "continuous_ms": 2**64 - 1}
-    policy = models.Policy.from_proto(policy_pb2.Policy(spec=spec, next_ms=2**64 - 1))
+    policy = models.Policy.from_proto(policies_pb2.Policy(spec=spec, next_ms=2**64 - 1))
     assert (policy.name, policy["drain"], policy["next_run"].year) == ("nightly", "99", 9999)
 
 
 def test_repr_hides_a_token() -> None:
-    assert "secret" not in repr(models.Token.from_proto(access_pb2.Token(token="secret")))  # noqa: S106
+    assert "secret" not in repr(models.Token.from_proto(users_pb2.Token(token="secret")))  # noqa: S106
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, StepProgress
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, StepProgress
 from quiesce_coordinator.api.job_streams import HEARTBEAT_S, ProgressMessages
 from quiesce_coordinator.jobs.progress import ProgressEstimator
 

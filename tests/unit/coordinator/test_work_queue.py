@@ -14,7 +14,7 @@ from structlog.testing import capture_logs
 
 from quiesce.errors import NoLeader, RepositoryUnusable
 from quiesce.text import clock_ms
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.metrics import build_metrics
 from quiesce_coordinator.health.state import HealthState

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from quiesce.errors import NoAnswer, NotLeader, OutcomeUnknown, StaleVersion, Unavailable
-from quiesce.v1.record_pb2 import OpenSessionResponse, Record, WriteResponse
+from quiesce.v1.records_pb2 import OpenSessionResponse, Record, WriteResponse
 from tests.robustness.nemesis.clients import DuplicatingClient
 from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
 from tests.robustness.nemesis.recorder import Recorder

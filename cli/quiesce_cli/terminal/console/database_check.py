@@ -18,7 +18,7 @@ from quiesce.records.schema import Schema
 from quiesce.sql.database_access import fetch_records
 from quiesce.sql.expressions.conversion import is_collection, list_items
 from quiesce.text import format_amount
-from quiesce.v1.database_pb2 import IndexDefinition
+from quiesce.v1.databases_pb2 import IndexDefinition
 from quiesce_cli.terminal.console.session import ConsoleSession
 from quiesce_cli.terminal.output import Output
 from quiesce_core.orientdb.record_ids import RidSet

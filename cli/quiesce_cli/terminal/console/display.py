@@ -16,7 +16,7 @@ from quiesce.records.schema import Schema
 from quiesce.sql.expressions.conversion import is_collection, list_items, to_text
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.text import escape_to_single_line
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField
 from quiesce_cli.terminal.formatting import format_index_status
 from quiesce_cli.terminal.output import measure_width, pad_cell, truncate_cell
 

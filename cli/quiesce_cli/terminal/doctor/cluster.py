@@ -7,8 +7,8 @@ from collections.abc import Iterator, Sequence
 from quiesce import __version__
 from quiesce.rpc.credentials import Credentials
 from quiesce.text import format_duration, format_protection, format_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_cli.terminal.doctor import Diagnosis
 from quiesce_coordinator.health.conditions import BLINDING_KINDS, Condition, ConditionKind, Severity, Topic
 from quiesce_coordinator.health.rules import find_conditions

@@ -10,8 +10,8 @@ from quiesce.client import AsyncClient
 from quiesce.errors import ExitCode
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
-from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport, StandbyStatus
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce.v1.conditions_pb2 import ArchiveStatus, HealthReport, StandbyStatus
 from quiesce_cli.terminal.formatting import format_periods
 from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
 from quiesce_cli.terminal.output import Output, pass_output

@@ -27,8 +27,8 @@ from quiesce.contexts import read_contexts
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_rfc3339, format_size
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.policy_pb2 import Policy
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.policies_pb2 import Policy
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials

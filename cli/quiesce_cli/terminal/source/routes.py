@@ -21,7 +21,7 @@ from quiesce.text import clock_ms
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce.v1.retention_pb2 import CollectGarbageResponse
-from quiesce.v1.snapshot_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
+from quiesce.v1.snapshots_pb2 import SnapshotDetails, SnapshotSummary, VerifyProgress
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter
 from quiesce_cli.terminal.options import TIMEOUT_S

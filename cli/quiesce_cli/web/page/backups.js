@@ -7,7 +7,7 @@ import {
   getServerTime, usePolling,
 } from "./common.js";
 
-// The steps of `BackupReport` in backup.proto. A newer coordinator may have others, which are shown by name only.
+// The steps of `BackupReport` in backup_job.proto. A newer coordinator may have others, which are shown by name only.
 const STEP_TEXTS = {
   check: "checking the repository",
   choose: "choosing a replica",

@@ -26,9 +26,9 @@ from quiesce.records import RID, CommandResult, Record, Row
 from quiesce.records.arguments import Duration, SqlParameters
 from quiesce.records.changes import WatchToken
 from quiesce.rpc.credentials import Credentials, TokenSource
-from quiesce.v1 import database_pb2, record_pb2
-from quiesce.v1.database_pb2 import SchemaChange
-from quiesce.v1.record_pb2 import Operation, ScanIndexResponse
+from quiesce.v1 import databases_pb2, records_pb2
+from quiesce.v1.databases_pb2 import SchemaChange
+from quiesce.v1.records_pb2 import Operation, ScanIndexResponse
 
 if TYPE_CHECKING:
     from quiesce.client.sql.transactions import Transaction
@@ -1277,15 +1277,15 @@ class RawClient(base.RawClientBase):
         """Return the seconds for a call with the argument `timeout`."""
         return self._async_client.resolve_timeout(timeout)
 
-    def list_databases(self, *, all: bool = False) -> list[database_pb2.Database]:
+    def list_databases(self, *, all: bool = False) -> list[databases_pb2.Database]:
         """Return the databases. With `all`, include unfinished imports and the database `system`."""
         return self._thread.run(self._async_client.list_databases(all=all))
 
-    def get_definition(self, name: str) -> database_pb2.Database:
+    def get_definition(self, name: str) -> databases_pb2.Database:
         """Return the record clusters, classes and indexes of a database."""
         return self._thread.run(self._async_client.get_definition(name))
 
-    def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> database_pb2.Database:
+    def create_database(self, name: str, *, importing: bool = False, request_id: str = "") -> databases_pb2.Database:
         """Create a database. With `importing`, the database stays hidden until `publish_database`.
 
         The database keeps `request_id` (default: a random one). A second call with the same id returns the database.
@@ -1296,7 +1296,7 @@ class RawClient(base.RawClientBase):
         """
         return self._thread.run(self._async_client.create_database(name, importing=importing, request_id=request_id))
 
-    def publish_database(self, name: str, *, replaces: str = "") -> database_pb2.Database:
+    def publish_database(self, name: str, *, replaces: str = "") -> databases_pb2.Database:
         """Make an imported database visible. With `replaces`, it takes the name and place of an empty database."""
         return self._thread.run(self._async_client.publish_database(name, replaces=replaces))
 
@@ -1348,7 +1348,7 @@ class RawClient(base.RawClientBase):
         stale: bool = False,
         min_index: int = 0,
         timeout_s: float | None = None,
-    ) -> record_pb2.GetResponse:
+    ) -> records_pb2.GetResponse:
         """Read records without decoding them. `AsyncDatabase.get` has the arguments."""
         return self._thread.run(
             self._async_client.get(database, ids, stale=stale, min_index=min_index, timeout_s=timeout_s)
@@ -1399,7 +1399,7 @@ class RawClient(base.RawClientBase):
 
     def alter_schema(
         self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
-    ) -> database_pb2.Database:
+    ) -> databases_pb2.Database:
         """Apply all changes to the schema of a database, or none, and wait until new indexes are built.
 
         An index over more than 2,000 records is built after the other changes are applied. If it cannot be built, the

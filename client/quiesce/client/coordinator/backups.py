@@ -13,9 +13,9 @@ from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms, to_enum_value
 from quiesce.rpc.method import Idempotency
-from quiesce.v1 import drill_pb2
-from quiesce.v1.backup_pb2 import Drain
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL
+from quiesce.v1 import drill_job_pb2
+from quiesce.v1.backup_job_pb2 import Drain
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_KIND_DRILL
 
 DrainMode = Literal["auto", "always", "never"]
 
@@ -150,12 +150,12 @@ class AsyncDrills(AsyncJobClient):
         return await self._start_job(call)
 
 
-def build_assertions(pairs: Sequence[tuple[str, str]]) -> list[drill_pb2.Assertion]:
+def build_assertions(pairs: Sequence[tuple[str, str]]) -> list[drill_job_pb2.Assertion]:
     """Check the argument `assertions`, and return its messages."""
     expected = 'pairs such as ("shop", "SELECT count(*) > 0 FROM Person")'
     assertions = []
     for pair in arguments.check_list("assertions", pairs, expected):
         if not isinstance(pair, tuple | list) or len(pair) != 2:
             raise arguments.build_argument_error("assertions", f"a list of {expected}", pairs)
-        assertions.append(arguments.build_message(drill_pb2.Assertion, database=pair[0], query=pair[1]))
+        assertions.append(arguments.build_message(drill_job_pb2.Assertion, database=pair[0], query=pair[1]))
     return assertions

@@ -17,7 +17,7 @@ from quiesce.records import arguments
 from quiesce.records.arguments import Duration
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import RpcCall
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JobEvent, JobKind, JobProgress
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JobEvent, JobKind, JobProgress
 
 _REWATCH_PAUSE_S = 0.5
 

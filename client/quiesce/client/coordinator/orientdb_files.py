@@ -15,7 +15,7 @@ from quiesce.client.coordinator.calls import ServiceClient
 from quiesce.errors import FileUnusable, QuiesceError
 from quiesce.records import arguments
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.v1.orientdb_pb2 import ImportHeader, ImportSettings
+from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportSettings
 
 
 class AsyncOrientDbFiles(ServiceClient):

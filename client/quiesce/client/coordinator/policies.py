@@ -20,7 +20,7 @@ from quiesce.records.arguments import Duration
 from quiesce.records.recovery_target import to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_duration_ms, to_enum_value
-from quiesce.v1.policy_pb2 import PolicySpec
+from quiesce.v1.policies_pb2 import PolicySpec
 
 
 class PolicySettings(TypedDict, total=False):

@@ -16,14 +16,9 @@ from quiesce.records.recovery_target import to_target, to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_enum_value
 from quiesce.rpc.method import Idempotency, RpcCall
-from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JobProgress
-from quiesce.v1.recovery_pb2 import (
-    ON_CONFLICT_UNSPECIFIED,
-    OnConflict,
-    RecoverySelection,
-    UndoSelection,
-    UploadRequest,
-)
+from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JobProgress
+from quiesce.v1.recoveries_pb2 import UploadRequest
+from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_UNSPECIFIED, OnConflict, RecoverySelection, UndoSelection
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # The id of each recovery begins with this, and that of no other job does.

@@ -24,13 +24,13 @@ from quiesce.records.point_database import PageSummary
 from quiesce.records.recovery_target import to_target, to_time_ms
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import ResponseT, RpcCall
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 from quiesce.v1 import snapshot_records_pb2 as messages
 
 if TYPE_CHECKING:
     from quiesce.client.sql.statements import CoroutineRunner
     from quiesce.sql.syntax import Select
-    from quiesce.v1.database_pb2 import Database
+    from quiesce.v1.databases_pb2 import Database
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # Each call asks for twice as many pages as the one before, so that a query that ends early has not fetched much.
@@ -282,7 +282,7 @@ class ServedDatabase:
                 self._pages = pages
         return self._pages
 
-    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[record_pb2.Record]]:
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[records_pb2.Record]]:
         """Yield the records of pages. `PointDatabase.read_pages` has the details."""
         unrequested, pending = iter(pages), deque[PageSummary]()
         # The number of records of the first pending page that were already yielded.
@@ -306,7 +306,7 @@ class ServedDatabase:
                 yield batch
             page_count = min(2 * page_count, _MAX_PAGES)
 
-    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[record_pb2.Record]:
+    def get_records(self, ids: Iterable[tuple[int, int]]) -> list[records_pb2.Record]:
         """Return the records that exist, in the given order. `PointDatabase.get_records` has the details."""
         valid_ids = [
             (cluster, position) for cluster, position in ids if 0 <= cluster < 1 << 32 and 0 <= position < 1 << 64
@@ -320,8 +320,8 @@ class ServedDatabase:
         }
         return [records[rid] for rid in valid_ids if rid in records]
 
-    def _fetch_records(self, ids: Sequence[tuple[int, int]]) -> Sequence[record_pb2.Record]:
-        record_ids = [record_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]
+    def _fetch_records(self, ids: Sequence[tuple[int, int]]) -> Sequence[records_pb2.Record]:
+        record_ids = [records_pb2.RecordId(cluster=cluster, position=position) for cluster, position in ids]
         try:
             return self._call(rpc.SnapshotRecords.Get(ids=record_ids)).records
         except ReadTooLarge:

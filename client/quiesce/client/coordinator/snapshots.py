@@ -15,7 +15,7 @@ from quiesce.records import arguments
 from quiesce.records.changes import ChangePosition
 from quiesce.records.recovery_target import to_target
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.v1 import snapshot_pb2
+from quiesce.v1 import snapshots_pb2
 from quiesce.v1.node_pb2 import Member, RestoreExclusions
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
@@ -412,11 +412,11 @@ def _build_restore_request(
     *,
     staging: bool,
     standby: bool,
-) -> snapshot_pb2.RestoreSnapshotRequest:
+) -> snapshots_pb2.RestoreSnapshotRequest:
     if not isinstance(members, Mapping):
         raise arguments.build_argument_error("members", 'a dict such as {1: "10.0.0.1:7101"}', members)
     return arguments.build_message(
-        snapshot_pb2.RestoreSnapshotRequest,
+        snapshots_pb2.RestoreSnapshotRequest,
         repository=repository,
         snapshot_id=snapshot_id,
         members=[

@@ -17,8 +17,8 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import ClassTarget, FunctionCall, MemberAccess, MethodCall, Select
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import LookupRequest, ReadRangesRequest
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import LookupRequest, ReadRangesRequest
 
 # The rows wait in memory until the query has ended without a second read.
 _MAX_ROWS = 1_000

@@ -40,9 +40,9 @@ from quiesce.sql.record_writes import RecordWrite, build_operations
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import check_script, run_script
 from quiesce.sql.syntax import Select
-from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import Database, SchemaChange
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1 import records_pb2
+from quiesce.v1.databases_pb2 import Database, SchemaChange
+from quiesce.v1.records_pb2 import Operation
 
 if TYPE_CHECKING:
     from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
@@ -404,7 +404,7 @@ class ClientView(DatabaseView):
         self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
     ) -> Iterator[Sequence[ScannedRecord]]:
         """Yield records as described in DatabaseView.scan."""
-        request = record_pb2.ScanRequest(limit=limit, max_response_bytes=MESSAGE_BYTES)
+        request = records_pb2.ScanRequest(limit=limit, max_response_bytes=MESSAGE_BYTES)
         if class_name is not None:
             request.class_name = class_name
         if cluster is not None:
@@ -418,13 +418,13 @@ class ClientView(DatabaseView):
         ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
         if not ids:
             return []
-        request = record_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
+        request = records_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
         response = self._loop.run(self._view.call_unary(lambda node: node.records.Get, request))
         return list(map(RawRecord.from_proto, response.records))
 
     def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
         """Return records as described in DatabaseView.look_up."""
-        request = record_pb2.LookupRequest(
+        request = records_pb2.LookupRequest(
             index_name=index,
             keys=map(encode_key, keys),
             # With a small limit, the node needs no thread.
@@ -444,7 +444,7 @@ class ClientView(DatabaseView):
         groups = _group_ranges(ranges)
         limit = min(first_records, INDEX_PAGE_ENTRIES)
         while groups:
-            request = record_pb2.ReadRangesRequest(
+            request = records_pb2.ReadRangesRequest(
                 index_name=index,
                 ranges=groups.pop(-1 if descending else 0),
                 descending=descending,
@@ -466,7 +466,7 @@ class ClientView(DatabaseView):
     def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
         """Yield entries as described in DatabaseView.scan_index."""
         for response in self._iterate_responses(
-            lambda node: node.records.ScanIndex, record_pb2.ScanIndexRequest(index_name=index)
+            lambda node: node.records.ScanIndex, records_pb2.ScanIndexRequest(index_name=index)
         ):
             yield [(entry.key, RID.from_proto(entry.id)) for entry in response.entries]
 
@@ -485,15 +485,15 @@ class ClientView(DatabaseView):
             self._loop.start(responses.aclose())
 
 
-def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[record_pb2.IndexRange]]:
+def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[records_pb2.IndexRange]]:
     """Split ranges into at least one group. Each fits into a request."""
-    groups: list[list[record_pb2.IndexRange]] = [[]]
+    groups: list[list[records_pb2.IndexRange]] = [[]]
     size_bytes = 0
     for begin, end in ranges:
         if len(groups[-1]) == INDEX_RANGES or size_bytes > _RANGE_REQUEST_BYTES:
             groups.append([])
             size_bytes = 0
-        groups[-1].append(record_pb2.IndexRange(begin=begin, end=end))
+        groups[-1].append(records_pb2.IndexRange(begin=begin, end=end))
         size_bytes += len(begin) + len(end)
     return groups
 
@@ -508,7 +508,11 @@ class NodeView:
 
     @classmethod
     async def open(
-        cls, calls: CallDispatcher, request: record_pb2.OpenViewRequest, attempts: RetryState, options: StatementOptions
+        cls,
+        calls: CallDispatcher,
+        request: records_pb2.OpenViewRequest,
+        attempts: RetryState,
+        options: StatementOptions,
     ) -> NodeView:
         """Open the current state on any node that serves."""
         open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
@@ -520,8 +524,8 @@ class NodeView:
         calls: CallDispatcher,
         cluster_id: str,
         address: str,
-        open_stream: AsyncGenerator[record_pb2.OpenViewResponse, None],
-        response: record_pb2.OpenViewResponse,
+        open_stream: AsyncGenerator[records_pb2.OpenViewResponse, None],
+        response: records_pb2.OpenViewResponse,
         options: StatementOptions,
     ) -> None:
         self._options = options

@@ -32,7 +32,7 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import ScriptSession
 from quiesce.sql.syntax import Begin, Commit, Let, Select
 from quiesce.sql.writes.upserts import KeyConflicts
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 
 Result = TypeVar("Result")
 

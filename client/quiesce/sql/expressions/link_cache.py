@@ -11,7 +11,7 @@ from quiesce.records import RID, RawRecord
 from quiesce.records.schema import Schema
 from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.rows import COMPUTED_BYTES, RecordRow, SizeMeter
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")

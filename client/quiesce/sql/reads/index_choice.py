@@ -26,7 +26,7 @@ from quiesce.sql.reads.key_ranges import (
 from quiesce.sql.syntax import And, Expression, Field, Or, Ordering, Subquery, walk_expression
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField
 
 # The values of several fields are combined only up to this number of ranges, and this size of their keys.
 _MAX_COMBINED_RANGES = 1_000

@@ -59,7 +59,7 @@ from quiesce.sql.syntax import (
     walk_expression,
 )
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import IndexField
+from quiesce.v1.databases_pb2 import IndexField
 
 FRACTION_KEY_TYPES = frozenset((*FLOATS, "DECIMAL"))
 ALL_VALUES = KeyInterval(VALUE, b"\x03")

@@ -9,7 +9,7 @@ from quiesce.errors import StatementNotSupported
 from quiesce.records import Document, EmbeddedSet, Float
 from quiesce.records.schema import Schema
 from quiesce.sql.rows import ComputedRow
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition
 
 # OrientDB's record of the schema has the position in this list in the place of a type.
 _TYPE_NAMES = (

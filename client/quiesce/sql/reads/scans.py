@@ -20,7 +20,7 @@ from quiesce.sql.reads.planner import QueryPlan
 from quiesce.sql.rows import SqlRow
 from quiesce.sql.syntax import Expression, Field, FunctionCall, Star, walk_expression
 from quiesce.unicode import to_lower_case
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 
 RowBuilder: TypeAlias = Callable[[ScannedRecord], SqlRow]
 # A class usually has few different values of `@fieldTypes`.

@@ -44,7 +44,7 @@ from quiesce.sql.syntax import (
     UpdateAction,
 )
 from quiesce.sql.writes.properties import PropertyConverter, build_empty_collection, find_declared_property
-from quiesce.v1.database_pb2 import PropertyDefinition
+from quiesce.v1.databases_pb2 import PropertyDefinition
 
 # An assignment after the end of a list fills the gap with at most this many nulls.
 MAX_LIST_GAP = 1_000

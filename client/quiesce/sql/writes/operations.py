@@ -17,7 +17,7 @@ from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.writes.graph import is_edge, is_vertex
 from quiesce.sql.writes.staging import compute_index_keys, decode_exact_json
-from quiesce.v1.record_pb2 import Create, Operation, VertexKey
+from quiesce.v1.records_pb2 import Create, Operation, VertexKey
 
 # Keys in one request to the node.
 _LOOKUP_KEYS = 200

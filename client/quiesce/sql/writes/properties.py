@@ -29,7 +29,7 @@ from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.rows import ComputedRow, SizeMeter
 from quiesce.sql.syntax import Expression, Field, Literal, Select, Subquery, walk_expression
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import PropertyDefinition
+from quiesce.v1.databases_pb2 import PropertyDefinition
 
 
 def _build_embedded_set(items: list[Any]) -> Any:

@@ -28,7 +28,7 @@ from quiesce.sql.syntax import (
     walk_expression,
 )
 from quiesce.sql.writes.documents import build_new_document, build_upserted_document
-from quiesce.v1.database_pb2 import IndexField
+from quiesce.v1.databases_pb2 import IndexField
 
 
 @dataclass(frozen=True, slots=True)

@@ -31,8 +31,8 @@ from typing import Any, TypeVar
 from quiesce import errors, reasons
 from quiesce.errors import ClusterDegraded, DeadlineExceeded, LeaseLost, QuiesceError, is_error
 from quiesce.text import clock_ms, format_duration
-from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, PUBLICATION_DONE, PUBLICATION_IN_DOUBT, PUBLICATION_UNSPECIFIED
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import CheckpointPosition
 from quiesce_coordinator.cluster_state.job_store import JobStore
 from quiesce_coordinator.jobs.backup import cluster

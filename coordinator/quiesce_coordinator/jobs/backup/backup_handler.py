@@ -6,9 +6,10 @@ from collections.abc import Sequence
 
 from quiesce.errors import InvalidRequest, LeaseInUse, WrongCluster
 from quiesce.text import clock_ms
-from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest, Drain, PreviewBackupRequest
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, Job
+from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest, Drain
+from quiesce.v1.backups_pb2 import PreviewBackupRequest
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, Job
 from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.backup.attempt import BackupContext, run_backup
 from quiesce_coordinator.jobs.backup.cluster import survey_cluster

@@ -5,8 +5,9 @@ from __future__ import annotations
 import itertools
 from collections.abc import Collection, Sequence
 
-from quiesce.v1.backup_pb2 import CreateBackupRequest, PreviewBackupRequest
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.backups_pb2 import PreviewBackupRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_coordinator.jobs.backup.replicas import ReplicaCriteria
 

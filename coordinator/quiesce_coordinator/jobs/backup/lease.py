@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from quiesce.errors import DeadlineExceeded, LeaseInUse, LeaseLost, OutcomeUnknown, QuiesceError
 from quiesce.text import format_duration
-from quiesce.v1.job_pb2 import Job
+from quiesce.v1.jobs_pb2 import Job
 from quiesce_coordinator.jobs.backup.cluster import fetch_active_lease
 from quiesce_coordinator.jobs.backup.replicas import CurrentLease
 from quiesce_coordinator.jobs.runner import JobRunner

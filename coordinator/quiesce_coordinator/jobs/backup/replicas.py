@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from quiesce import reasons
 from quiesce.errors import ClusterDegraded, QuiesceError, build_lease_in_use_error
 from quiesce.text import format_node_ids
-from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
+from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_AUTO, DRAIN_NEVER, Drain
 
 # Lags are compared in steps of this many log entries. Smaller differences change all the time, and must not always lead
 # to the same replica.

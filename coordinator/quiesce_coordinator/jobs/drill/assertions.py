@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from quiesce.errors import InvalidRequest
 from quiesce.limits import ASSERTIONS
-from quiesce.v1.drill_pb2 import Assertion
+from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.system import SYSTEM
 

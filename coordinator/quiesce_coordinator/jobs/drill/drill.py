@@ -23,7 +23,7 @@ from quiesce.errors import DamagedObject, QuiesceError, is_error
 from quiesce.limits import ASSERTION_S
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, StepProgress
 from quiesce.v1.node_pb2 import RESTORE_STEP_CHECK, RESTORE_STEP_INDEX, RepositoryWait, RestoreProgress
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_coordinator.jobs.drill.archive_proof import ProofTask

@@ -10,8 +10,9 @@ import structlog
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import QuiesceError
-from quiesce.v1.drill_pb2 import DrillReport, RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_KIND_DRILL, Job
+from quiesce.v1.drill_job_pb2 import DrillReport
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, Job
 from quiesce_coordinator.cluster_state.job_store import JobStore, is_running
 from quiesce_coordinator.jobs.drill.drill import DrillStep, DrillTimeouts, RunningDrill, build_step_error
 from quiesce_coordinator.jobs.drill.temporary_cluster import TemporaryCluster

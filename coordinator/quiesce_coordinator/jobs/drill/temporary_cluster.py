@@ -19,7 +19,7 @@ from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, Unavailable, suppress_errors
 from quiesce.limits import ASSERTION_S
 from quiesce.text import format_size
-from quiesce.v1.change_pb2 import ChangePosition
+from quiesce.v1.changes_pb2 import ChangePosition
 from quiesce.v1.node_pb2 import Member, RepositoryProtection, RepositoryWait, RestoreNodeRequest, RestoreProgress
 from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofResult, ProofTask
 from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask

@@ -15,10 +15,10 @@ from quiesce.limits import RECOVERY_MEMORY_BYTES
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgress
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress, StepProgress
 from quiesce.v1.node_pb2 import RepositoryWait
-from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
-from quiesce.v1.recovery_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
+from quiesce.v1.records_pb2 import RECORD_KIND_BLOB
+from quiesce.v1.recovery_job_pb2 import PartChanges, RecoverRequest, Recovery, RecoveryProgress, RecoveryReport
 from quiesce_coordinator.cluster_state.job_store import decode_job, is_running
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.results import build_failure

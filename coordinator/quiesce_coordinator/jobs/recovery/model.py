@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from quiesce.v1.job_pb2 import Job
+from quiesce.v1.jobs_pb2 import Job
 from quiesce_core.repository.storage.protection import Protection
 
 # The fields of an error about records, or of one that wraps it, that have no values.

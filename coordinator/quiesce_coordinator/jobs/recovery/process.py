@@ -13,8 +13,8 @@ from quiesce import reasons
 from quiesce.limits import RECOVERY_MEMORY_BYTES, RECOVERY_S
 from quiesce.records import RID
 from quiesce.text import format_duration
-from quiesce.v1.job_pb2 import JOB_STATE_UNSPECIFIED, Job, JobProgress
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_UNSPECIFIED, Job, JobProgress
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.uploads import SnapshotUploads
 from quiesce_coordinator.jobs.scratch import ScratchDirectory

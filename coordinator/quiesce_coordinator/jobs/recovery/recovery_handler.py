@@ -18,8 +18,8 @@ from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import FailedAfterChange, NotApplied, QuiesceError, Scope, WrongCluster, is_error
 from quiesce.limits import RECOVERIES
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, JOB_STATE_UNSPECIFIED, Job
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, JOB_STATE_UNSPECIFIED, Job
+from quiesce.v1.recovery_job_pb2 import (
     ON_CONFLICT_FAIL,
     ON_CONFLICT_UNSPECIFIED,
     RecoverRequest,

@@ -19,8 +19,8 @@ from quiesce.indexing import IndexPlan, build_index_entries, decode_key, fill_in
 from quiesce.limits import GET_IDS, RECORD_BYTES
 from quiesce.records.schema import Schema
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.orientdb.imports.fragile_values import find_fragile_values
 from quiesce_core.orientdb.imports.merging import DatabaseMerge
 from quiesce_core.orientdb.imports.plan import ImportPlan, RecordConverter

@@ -31,7 +31,7 @@ from quiesce.errors import (
 )
 from quiesce.records.schema import Schema
 from quiesce.text import format_duration
-from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
+from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_core.orientdb.imports.check import ImportCheck, ImportFaults, ignore_malformed_record
 from quiesce_core.orientdb.imports.merging import DatabaseMerge
 from quiesce_core.orientdb.imports.plan import (

@@ -9,7 +9,7 @@ from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.sql.writes.properties import check_default
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.orientdb.imports.plan import ImportPlan
 from quiesce_core.schema.patterns import compile_pattern
 

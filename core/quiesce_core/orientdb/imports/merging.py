@@ -17,7 +17,7 @@ from quiesce import reasons
 from quiesce.errors import ConstraintViolated, InvalidDocument
 from quiesce.records.schema import TIME_ZONE_SECTION, Schema
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     AddRecordCluster,
     ClassDefinition,
     CreateProperty,

@@ -18,7 +18,7 @@ from quiesce.limits import MEBIBYTE, RECORD_BYTES
 from quiesce.records.schema import TIME_ZONE_SECTION, load_time_zone
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     ClassDefinition,
     IndexDefinition,
     IndexField,

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from quiesce.errors import QuiesceError
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, RecordCluster, SchemaChange
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, RecordCluster, SchemaChange
 from quiesce_core.orientdb.imports.merging import DatabaseMerge, MergeClusters
 from quiesce_core.orientdb.imports.plan import (
     MAPPING_CLUSTER,

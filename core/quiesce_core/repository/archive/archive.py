@@ -24,7 +24,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, ObjectArchived, QuiesceError, suppress_errors
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, format_time
-from quiesce.v1.change_pb2 import Change
+from quiesce.v1.changes_pb2 import Change
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format

@@ -21,7 +21,7 @@ import msgspec
 from google.protobuf.message import DecodeError
 
 from quiesce.records.changes import ChangePosition, remove_secret
-from quiesce.v1.change_pb2 import Change
+from quiesce.v1.changes_pb2 import Change
 from quiesce_core.repository.archive.clocks import ClockJump
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import MalformedObject, compute_digest, decompress_frame

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from quiesce.errors import DamagedObject
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.recovery_pb2 import ArchiveRange
+from quiesce.v1.recovery_job_pb2 import ArchiveRange
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ArchiveSpan
 from quiesce_core.repository.archive.window import RecoveryWindow, Timeline, compute_window

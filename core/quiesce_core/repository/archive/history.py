@@ -22,7 +22,7 @@ from quiesce.records.changes import (
     get_statement_hour_ms,
 )
 from quiesce.text import format_time
-from quiesce.v1.change_pb2 import Change, ClusterChange
+from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive, select_changes
 from quiesce_core.repository.archive.archive_format import ArchiveSpan

@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from quiesce.errors import DamagedObject, FileUnusable, QuiesceError, RepositoryUnusable, UnsupportedAddress
-from quiesce.v1.snapshot_pb2 import KitReceipts
+from quiesce.v1.snapshots_pb2 import KitReceipts
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.paths import Bucket, parse_repository_address
 from quiesce_core.repository.keys.encrypted import EncryptedStore, Keyring

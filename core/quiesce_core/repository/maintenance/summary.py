@@ -13,7 +13,7 @@ import msgspec
 
 from quiesce.errors import DamagedObject, RepositoryUnusable
 from quiesce.text import clock_ms
-from quiesce.v1 import node_pb2, snapshot_pb2
+from quiesce.v1 import node_pb2, snapshots_pb2
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
 from quiesce_core.repository.archive.window import compute_window
@@ -126,9 +126,9 @@ def _format_timestamp(unix_ms: int) -> str:
 
 def _build_summary(
     manifest: Manifest, verified_ms: int, pin_reason: str, protection: Protection
-) -> snapshot_pb2.SnapshotSummary:
+) -> snapshots_pb2.SnapshotSummary:
     position, totals = manifest.log_position, manifest.totals
-    return snapshot_pb2.SnapshotSummary(
+    return snapshots_pb2.SnapshotSummary(
         id=manifest.snapshot_id,
         content_id=manifest.content_id,
         log_position=node_pb2.CheckpointPosition(
@@ -159,7 +159,7 @@ def summarise_snapshots(
     repository: Repository,
     manifests: Sequence[Manifest],
     on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None,
-) -> list[snapshot_pb2.SnapshotSummary]:
+) -> list[snapshots_pb2.SnapshotSummary]:
     """Return the summaries of some snapshots of a repository."""
     verified_ms_by_id = read_verified_times(
         repository, [manifest.snapshot_id for manifest in manifests], on_damaged_drill
@@ -183,10 +183,10 @@ def read_snapshot_details(
     at: RecoveryTarget | None = None,
     *,
     with_window: bool,
-) -> snapshot_pb2.SnapshotDetails:
+) -> snapshots_pb2.SnapshotDetails:
     """Return the answer to a `GetSnapshotRequest` with these fields. Raises the errors of `find_point`."""
     manifest, point = find_point(repository, snapshot_id, source_cluster, at)
-    return snapshot_pb2.SnapshotDetails(
+    return snapshots_pb2.SnapshotDetails(
         summary=summarise_snapshots(repository, [manifest])[0],
         manifest=repository.read_manifest_bytes(manifest.snapshot_id)[1],
         point=point,
@@ -208,7 +208,7 @@ def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | N
 
 def summarise_all_snapshots(
     repository: Repository, on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None
-) -> list[snapshot_pb2.SnapshotSummary]:
+) -> list[snapshots_pb2.SnapshotSummary]:
     """Return the summaries of all snapshots: first those with a damaged manifest, then the others, the oldest first."""
     window = compute_window(repository)
     summaries = summarise_snapshots(repository, window.manifests, on_damaged_drill)
@@ -217,7 +217,7 @@ def summarise_all_snapshots(
             summary.damage = "it needs an object that is missing or damaged: see `quiesce repository check --help`"
     damages = window.damaged_manifests.items()
     return [
-        *(snapshot_pb2.SnapshotSummary(id=key, damage=error.fields["detail"]) for key, error in damages),
+        *(snapshots_pb2.SnapshotSummary(id=key, damage=error.fields["detail"]) for key, error in damages),
         *summaries,
     ]
 

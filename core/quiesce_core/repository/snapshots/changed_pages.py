@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from quiesce import reasons
 from quiesce.records.changes import LINK_CHANGE_KIND, apply_link_change, get_link_change
-from quiesce.v1.change_pb2 import ClusterChange, LinkChange
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce.v1.changes_pb2 import ClusterChange, LinkChange
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import merge_segments
 from quiesce_core.snapshot.pages import PAGE_POSITIONS, SEGMENT_BYTES, STORED_HEADER
 

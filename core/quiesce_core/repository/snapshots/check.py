@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, suppress_errors
-from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import SummaryHeader

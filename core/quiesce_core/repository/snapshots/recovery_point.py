@@ -27,8 +27,8 @@ from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.records.point_database import PageSummary
 from quiesce.records.schema import Schema
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.record_pb2 import Record
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import Record
 from quiesce_core._native import segment_checksum, segment_rows
 from quiesce_core.base.cached_attribute import cached_attribute
 from quiesce_core.repository.archive.archive import Archive

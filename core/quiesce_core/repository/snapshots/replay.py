@@ -17,8 +17,8 @@ from quiesce import reasons
 from quiesce.errors import QuiesceError
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_size
-from quiesce.v1.change_pb2 import AccountChange, Change
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.changes_pb2 import AccountChange, Change
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.repository.snapshots import changed_pages
 from quiesce_core.repository.snapshots.changed_pages import ChangedPages, Extent, SpillFile
 from quiesce_core.snapshot.checksums import RecordTally, tally_table

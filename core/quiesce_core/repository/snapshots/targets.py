@@ -17,7 +17,7 @@ from quiesce.errors import DamagedObject, InvalidRequest, QuiesceError, UnknownS
 from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.records.recovery_target import format_target
 from quiesce.text import DAY_MS, clock_ms, format_exact_time, format_time
-from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
 from quiesce_core.repository.archive.archive import Archive, format_restore_command
 from quiesce_core.repository.archive.history import StatementFilter, find_statements, list_statements, scan_changes

@@ -17,7 +17,7 @@ from quiesce.limits import RECORD_BYTES
 from quiesce.records.temporary_ids import replace_temporary_ids
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_POSITION, RID
 from quiesce.unicode import to_lower_case
-from quiesce.v1.record_pb2 import (
+from quiesce.v1.records_pb2 import (
     Create,
     Delete,
     Expect,

@@ -22,8 +22,8 @@ from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import RECORD_BYTES
 from quiesce.records.types import FORBIDDEN_NAME_CHARACTERS, MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.v1.change_pb2 import LinkChange
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
+from quiesce.v1.changes_pb2 import LinkChange
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
 from quiesce_core._native import (
     EdgeFieldConflict,
     change_links,

@@ -20,7 +20,7 @@ from quiesce import reasons
 from quiesce.errors import ExitCode, InvalidRequest, Unavailable
 from quiesce.text import format_time
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce.v1.snapshot_pb2 import SnapshotSummary
+from quiesce.v1.snapshots_pb2 import SnapshotSummary
 from quiesce_cli.terminal import main
 from quiesce_cli.terminal.commands.backups import policies
 from quiesce_cli.terminal.formatting import build_snapshot_properties

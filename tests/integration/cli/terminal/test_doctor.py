@@ -17,7 +17,7 @@ from unittest.mock import Mock
 import pytest
 
 from quiesce.errors import InvalidConfiguration
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.conditions_pb2 import HealthReport
 from quiesce_cli.terminal.doctor import Diagnosis, DoctorCheck, Problem, host, run_checks
 from quiesce_cli.terminal.doctor.cluster import diagnose_cluster
 from quiesce_cli.terminal.doctor.command import format_findings

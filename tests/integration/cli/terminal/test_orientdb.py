@@ -19,7 +19,7 @@ import pytest
 from dev.harness.paths import EXAMPLES, ROOT
 from quiesce import reasons
 from quiesce.errors import FileUnusable, NoLeader
-from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce_cli.terminal.commands.data import import_
 from quiesce_cli.terminal.commands.data.export import ExportProgressPrinter, format_progress_dots
 from quiesce_cli.terminal.commands.data.import_ import ImportProgressPrinter, import_report_to_json, print_import_report

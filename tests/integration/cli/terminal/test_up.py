@@ -18,7 +18,8 @@ from dev.harness.waiting import async_until, until
 from quiesce import models, reasons
 from quiesce.addresses import INTERNAL_PORT_OFFSET
 from quiesce.errors import FileUnusable, InvalidConfiguration
-from quiesce.v1.access_pb2 import ROLE_ADMIN, User
+from quiesce.v1.access_pb2 import ROLE_ADMIN
+from quiesce.v1.users_pb2 import User
 from quiesce_cli.terminal.child_command import ChildCommand
 from quiesce_cli.terminal.commands.cluster import up
 from quiesce_cli.terminal.commands.cluster.up import build_daemon_commands, check_addresses_free

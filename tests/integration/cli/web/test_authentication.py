@@ -16,8 +16,9 @@ from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
 from quiesce.limits import HTTP_STRANGER_BYTES
 from quiesce.rpc.conversion import to_model
-from quiesce.v1.access_pb2 import ROLE_READER, Token, User
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.access_pb2 import ROLE_READER
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.users_pb2 import Token, User
 from quiesce_cli.web import authentication, capacity, connections
 from quiesce_cli.web.connections import CountingListener, HttpServer
 from quiesce_cli.web.server import WebServer

@@ -18,8 +18,8 @@ from quiesce.client.access import AsyncUsers
 from quiesce.client.raw import AsyncRawClient
 from quiesce.errors import FileUnusable, NotAllowed, UnknownDatabase
 from quiesce.limits import HTTP_BODY_BYTES, HTTP_SESSION_S, HTTP_SESSIONS
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.health_pb2 import HealthReport
+from quiesce.v1.conditions_pb2 import HealthReport
+from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.web import requests
 from quiesce_cli.web.authentication import Authenticator
 from quiesce_cli.web.requests import WebSession

@@ -42,7 +42,7 @@ from quiesce.errors import (
 )
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, create
-from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, policy_pb2, policy_pb2_grpc, record_pb2
+from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, policies_pb2, policies_pb2_grpc, records_pb2
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import NodeService, ScriptedServers, drop_response, hang, refuse
 from tests.support.errors import raises_error
@@ -424,7 +424,9 @@ def check_late_copy_is_refused(cluster: ScriptedServers, sequence: int) -> None:
     """Deliver a copy of a write that was sent, as it may still lie in a socket."""
     session_id = cluster.last_write.session_id
     with raises_error(reasons.sequence_reused, reasons.outcome_forgotten):
-        cluster.write(record_pb2.WriteRequest(database="d", operations=WRITE, session_id=session_id, sequence=sequence))
+        cluster.write(
+            records_pb2.WriteRequest(database="d", operations=WRITE, session_id=session_id, sequence=sequence)
+        )
 
 
 async def test_read_after_unknown_outcome_is_final_while_other_writes_are_open(cluster: ScriptedServers) -> None:
@@ -581,7 +583,7 @@ def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
     loop.close()
 
 
-class _Coordinator(job_pb2_grpc.JobsServicer, policy_pb2_grpc.PoliciesServicer):
+class _Coordinator(jobs_pb2_grpc.JobsServicer, policies_pb2_grpc.PoliciesServicer):
     """A coordinator that answers, or stays silent."""
 
     def __init__(self, *, silent: bool) -> None:
@@ -599,13 +601,13 @@ class _Coordinator(job_pb2_grpc.JobsServicer, policy_pb2_grpc.PoliciesServicer):
             self.refusals -= 1
             raise self.refusal
 
-    async def List(self, request: object, context: object) -> job_pb2.ListJobsResponse:  # noqa: N802
+    async def List(self, request: object, context: object) -> jobs_pb2.ListJobsResponse:  # noqa: N802
         await self._answer()
-        return job_pb2.ListJobsResponse(jobs=[job_pb2.Job(id="job-1")])
+        return jobs_pb2.ListJobsResponse(jobs=[jobs_pb2.Job(id="job-1")])
 
-    async def Run(self, request: object, context: object) -> policy_pb2.Policy:  # noqa: N802
+    async def Run(self, request: object, context: object) -> policies_pb2.Policy:  # noqa: N802
         await self._answer()
-        return policy_pb2.Policy()
+        return policies_pb2.Policy()
 
 
 @pytest.fixture
@@ -613,8 +615,8 @@ async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
     found = [_Coordinator(silent=True), _Coordinator(silent=False)]
     servers, ports = [RpcServer("127.0.0.1:0") for _ in found], []
     for one, server in zip(found, servers, strict=True):
-        job_pb2_grpc.add_JobsServicer_to_server(one, server.grpc)
-        policy_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)
+        jobs_pb2_grpc.add_JobsServicer_to_server(one, server.grpc)
+        policies_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)
         ports.append(await server.start([]))
     yield ",".join(f"127.0.0.1:{port}" for port in ports), found
     await asyncio.gather(*(server.stop(0) for server in servers))

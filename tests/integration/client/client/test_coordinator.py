@@ -15,10 +15,10 @@ from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.calls import FileUpload
 from quiesce.errors import CoordinatorNotLeader, DeadlineExceeded, NoAnswer, NoLeader, OutcomeUnknown, Unavailable
 from quiesce.limits import WINDOW_BYTES
-from quiesce.v1 import job_pb2_grpc
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress
-from quiesce.v1.orientdb_pb2 import ImportHeader, ImportRequest
-from quiesce.v1.recovery_pb2 import UploadResponse
+from quiesce.v1 import jobs_pb2_grpc, recoveries_pb2_grpc
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress
+from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportRequest
+from quiesce.v1.recoveries_pb2 import UploadResponse
 from quiesce_core.server.server import RpcServer
 
 
@@ -52,7 +52,7 @@ async def test_upload_ends_if_only_full_windows_are_confirmed(size: int) -> None
 
 
 async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path) -> None:
-    class StandbyThenLeader(job_pb2_grpc.RecoveriesServicer):
+    class StandbyThenLeader(recoveries_pb2_grpc.RecoveriesServicer):
         has_refused = False
 
         async def Upload(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
@@ -66,7 +66,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
 
     received, path, server = bytearray(), tmp_path / "file", RpcServer("127.0.0.1:0")
     path.write_bytes(b"the content")
-    job_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
+    recoveries_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
     address = f"127.0.0.1:{await server.start([])}"
     try:
         async with asyncio.timeout(60), AsyncCoordinator(address) as coordinator:
@@ -80,7 +80,7 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
 async def test_job_is_followed_while_its_coordinator_cannot_use_the_cluster() -> None:
     failures = [reasons.earlier_write_open(seconds=5, detail="no answer"), NoLeader(), OutcomeUnknown(detail="late")]
 
-    class Interrupted(job_pb2_grpc.JobsServicer):
+    class Interrupted(jobs_pb2_grpc.JobsServicer):
         async def Watch(self, _: object, context: Any) -> None:  # type: ignore[override]  # noqa: N802
             state = JOB_STATE_RUNNING if failures else JOB_STATE_SUCCEEDED
             await context.write(JobProgress(job=Job(id="job", state=state)))
@@ -88,7 +88,7 @@ async def test_job_is_followed_while_its_coordinator_cannot_use_the_cluster() ->
                 raise failures.pop()
 
     server = RpcServer("127.0.0.1:0")
-    job_pb2_grpc.add_JobsServicer_to_server(Interrupted(), server.grpc)  # type: ignore[abstract]
+    jobs_pb2_grpc.add_JobsServicer_to_server(Interrupted(), server.grpc)  # type: ignore[abstract]
     try:
         async with AsyncCoordinator(f"127.0.0.1:{await server.start([])}") as coordinator:
             states = [progress.proto.job.state async for progress in coordinator.backups.watch("job")]

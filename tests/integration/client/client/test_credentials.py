@@ -21,7 +21,7 @@ from quiesce.client.blocking import coordinator as coordinator_blocking
 from quiesce.client.coordinator import snapshot_records
 from quiesce.contexts import ClusterContext, Contexts
 from quiesce.errors import InvalidRequest, NoAnswer
-from quiesce.v1 import job_pb2, job_pb2_grpc, node_pb2, node_pb2_grpc
+from quiesce.v1 import jobs_pb2, jobs_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce_cli.context_file import write_contexts
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from tests.support.client.scripted_servers import ScriptedServers
@@ -45,7 +45,7 @@ def no_defaults(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @dataclass
-class TlsCluster(node_pb2_grpc.NodeServicer, job_pb2_grpc.JobsServicer):
+class TlsCluster(node_pb2_grpc.NodeServicer, jobs_pb2_grpc.JobsServicer):
     """A server with an authority of its own. It records the tokens of its calls."""
 
     name: str
@@ -61,9 +61,9 @@ class TlsCluster(node_pb2_grpc.NodeServicer, job_pb2_grpc.JobsServicer):
         members = [node_pb2.Member(node_id=1, address=self.address)]
         return node_pb2.MemberList(members=members, leader_id=1, cluster_id=self.name)
 
-    async def Get(self, request: Any, context: Any) -> job_pb2.Job:  # noqa: N802
+    async def Get(self, request: Any, context: Any) -> jobs_pb2.Job:  # noqa: N802
         self._record_token(context)
-        return job_pb2.Job(id=self.name)
+        return jobs_pb2.Job(id=self.name)
 
 
 @pytest.fixture
@@ -75,7 +75,7 @@ async def clusters(tmp_path: Path) -> AsyncIterator[list[TlsCluster]]:
         key_pair = (directory / "tls.key").read_bytes(), (directory / "tls.crt").read_bytes()
         server = grpc.aio.server()
         node_pb2_grpc.add_NodeServicer_to_server(cluster, server)
-        job_pb2_grpc.add_JobsServicer_to_server(cluster, server)
+        jobs_pb2_grpc.add_JobsServicer_to_server(cluster, server)
         cluster.address = f"127.0.0.1:{server.add_secure_port('127.0.0.1:0', grpc.ssl_server_credentials([key_pair]))}"
         await server.start()
         started.append(cluster)

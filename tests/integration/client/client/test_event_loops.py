@@ -12,7 +12,7 @@ from quiesce.client.connections import ConnectionPool
 from quiesce.errors import InvalidRequest
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.credentials import resolve_credentials
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job, JobProgress
 
 _ADDRESS = "127.0.0.1:1"
 

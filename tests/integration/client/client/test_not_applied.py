@@ -12,7 +12,7 @@ from quiesce import errors, reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import FINAL_OUTCOME_FIELD, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, UnknownClass
 from quiesce.records import create
-from quiesce.v1 import database_pb2, policy_pb2_grpc
+from quiesce.v1 import databases_pb2, policies_pb2_grpc
 from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
@@ -106,7 +106,7 @@ async def test_lost_answer_during_a_demotion_does_not_block_the_client(
 async def test_failed_index_build_poll_is_not_reported_as_not_applied(
     cluster: ScriptedServers, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    building = database_pb2.Database(name="d", indexes=[{"name": "P.n", "build": {}}])
+    building = databases_pb2.Database(name="d", indexes=[{"name": "P.n", "build": {}}])
     monkeypatch.setattr(cluster, "alter", lambda _: building)
     for node in cluster.nodes:
         node.before["GetDatabase"] = [refuse(EXPIRED)]
@@ -117,12 +117,12 @@ async def test_failed_index_build_poll_is_not_reported_as_not_applied(
 async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied() -> None:
     refusals: list[QuiesceError] = [errors.Unavailable(detail="lost"), EXPIRED, EXPIRED]
 
-    class Refusing(policy_pb2_grpc.PoliciesServicer):
+    class Refusing(policies_pb2_grpc.PoliciesServicer):
         async def Pause(self, _request: Any, _context: Any) -> Any:  # noqa: N802
             raise refusals.pop(0)
 
     server = RpcServer("127.0.0.1:0")
-    policy_pb2_grpc.add_PoliciesServicer_to_server(Refusing(), server.grpc)
+    policies_pb2_grpc.add_PoliciesServicer_to_server(Refusing(), server.grpc)
     port = await server.start([])
     async with AsyncCoordinator(f"127.0.0.1:{port},localhost:{port}") as coordinator:
         with pytest.raises(OutcomeUnknown):

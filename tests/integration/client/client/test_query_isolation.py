@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from quiesce.client import AsyncClient
-from quiesce.v1 import node_pb2_grpc, record_pb2_grpc
-from quiesce.v1.database_pb2 import IndexField, SchemaChange
+from quiesce.v1 import node_pb2_grpc, records_pb2_grpc
+from quiesce.v1.databases_pb2 import IndexField, SchemaChange
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import NodeService, ScriptedNode, ScriptedServers
 from tests.support.nodes.entries import Replica, alter, body, create, new_class, new_database, new_index, update, write
@@ -51,7 +51,7 @@ class Bank:
         return body("Account", amount=amount, other=other, branch=branch, **{"@fieldTypes": "other=x"})
 
 
-class BetweenReads(record_pb2_grpc.RecordsServicer):
+class BetweenReads(records_pb2_grpc.RecordsServicer):
     """Transfers an amount before each read."""
 
     def __init__(self, bank: Bank) -> None:
@@ -83,7 +83,7 @@ async def client(bank: Bank) -> AsyncIterator[AsyncClient]:
     server = RpcServer("127.0.0.1:0")
     calls = server.admission.create_pool("data_calls", 100)
     services = server.create_intake(calls, packed={"/quiesce.v1.Records/Scan"}).as_server
-    record_pb2_grpc.add_RecordsServicer_to_server(BetweenReads(bank), services)
+    records_pb2_grpc.add_RecordsServicer_to_server(BetweenReads(bank), services)
     node_pb2_grpc.add_NodeServicer_to_server(NodeService(node), server.grpc)
     node.address = f"127.0.0.1:{await server.start([])}"
     async with AsyncClient(node.address) as client:

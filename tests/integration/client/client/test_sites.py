@@ -21,7 +21,7 @@ from quiesce.errors import (
     TransactionAborted,
 )
 from quiesce.v1.node_pb2 import MemberList
-from quiesce.v1.record_pb2 import WriteResponse
+from quiesce.v1.records_pb2 import WriteResponse
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor, Takeover
 from tests.support.cluster import InProcessCluster

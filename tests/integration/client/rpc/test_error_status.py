@@ -13,7 +13,7 @@ from quiesce.errors import DeadlineExceeded, InvalidRequest, NoLeader, QuiesceEr
 from quiesce.limits import MESSAGE_BYTES, RESPONSE_BYTES
 from quiesce.rpc import from_rpc_error
 from quiesce.v1 import node_pb2, node_pb2_grpc
-from quiesce.v1.database_pb2 import Database, GetDatabaseRequest, ListDatabasesRequest, ListDatabasesResponse
+from quiesce.v1.databases_pb2 import Database, GetDatabaseRequest, ListDatabasesRequest, ListDatabasesResponse
 from quiesce_core.server.admission import get_max_response_bytes, paginate
 from quiesce_core.server.server import RpcServer
 from tests.support.errors import raises_error

@@ -34,8 +34,8 @@ from quiesce.sql.reads import index_reads
 from quiesce.sql.reads.key_ranges import build_prefix_range
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.transactions import StagedTransaction
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
-from quiesce.v1.record_pb2 import IndexRange, ReadRangesRequest
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
+from quiesce.v1.records_pb2 import IndexRange, ReadRangesRequest
 from quiesce_node.api.validation import validate_ranges_request
 from quiesce_node.store.engine import Cursor
 from tests.compat.interop.index_generator import IndexQueryGenerator

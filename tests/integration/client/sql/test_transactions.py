@@ -29,7 +29,7 @@ from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement,
 from quiesce.sql.reads.queries import MemoryLimits
 from quiesce.sql.scripts import ScriptSession, check_script, run_as_transaction, run_script
 from quiesce.sql.writes import changes
-from quiesce.v1.record_pb2 import GetResponse
+from quiesce.v1.records_pb2 import GetResponse
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 from tests.support.errors import raises_error
 from tests.support.sampling import sample

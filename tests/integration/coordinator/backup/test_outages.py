@@ -14,8 +14,8 @@ from dev.harness.s3_proxy import Fault, Outage, Proxy
 from dev.harness.s3_server import S3Server
 from dev.harness.waiting import async_until
 from quiesce.errors import RepositoryUnreachable
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
 from quiesce_coordinator.jobs.runner import JobRunner
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import POLICY, AnyRepositories, LeadingJobs

@@ -11,8 +11,8 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import errors
-from quiesce.v1.backup_pb2 import BackupReport, CreateBackupRequest
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, JobStore, is_running
 from quiesce_coordinator.jobs.backup.history import find_recently_failed_nodes

@@ -20,8 +20,8 @@ from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.errors import ErrorKind
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms
-from quiesce.v1 import backup_pb2, job_pb2, job_pb2_grpc, snapshot_pb2_grpc
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, JobProgress
+from quiesce.v1 import backup_job_pb2, backups_pb2_grpc, jobs_pb2, jobs_pb2_grpc, snapshots_pb2_grpc
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, JobProgress
 from quiesce.v1.node_pb2 import RepositoryWait, SnapshotProgress
 from quiesce_cli.terminal.formatting import format_job
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
@@ -57,10 +57,10 @@ async def serving(
 ) -> AsyncIterator[tuple[Coordinator, AsyncBackups]]:
     server = MemoryServer()
     coordinator = Coordinator(cluster, repository, name, server.address)
-    job_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
-    job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
+    backups_pb2_grpc.add_BackupsServicer_to_server(coordinator.service, server.grpc)
+    jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
     service = make_snapshots_service(make_pruner(cluster, repository, clock_ms), repository, clock_ms)
-    snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
+    snapshots_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     coordinator.leading.start()
     # The first coordinator wins the election.
     await asyncio.sleep(0.1)
@@ -91,7 +91,7 @@ async def collect(stream: AsyncIterator[models.JobProgress]) -> list[JobProgress
     return [progress.proto async for progress in stream]
 
 
-async def back_up(client: AsyncBackups, **options: Any) -> job_pb2.Job:
+async def back_up(client: AsyncBackups, **options: Any) -> jobs_pb2.Job:
     backup = await client.create(**options)
     return (await backup.wait()).proto
 
@@ -103,7 +103,7 @@ async def test_a_backup_from_end_to_end(running: tuple[Coordinator, AsyncBackups
     assert cluster.lease is None, "a node left rotation for nothing"
     seen = await collect((await client.create()).watch())
     job = seen[-1].job
-    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert job.backup.node_id in (2, 3)
     steps = list(dict.fromkeys(progress.step for progress in seen))
     wanted = ["acquire", "drain", "propose", "checkpoint", "snapshot", "fence", "publish", "release", "return", "done"]
@@ -164,7 +164,7 @@ async def test_a_second_backup_is_refused_at_once(
     with pytest.raises(errors.LeaseInUse, match=(await client.list())[0].id):
         await back_up(client)
     cluster.worker_may_end.set()
-    assert (await first).state == job_pb2.JOB_STATE_SUCCEEDED
+    assert (await first).state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 1
 
 
@@ -178,7 +178,7 @@ async def test_client_disconnect_does_not_end_job(
     await stream.aclose()  # type: ignore[attr-defined]
     await async_until(lambda: "take_snapshot" in cluster.calls)
     cluster.worker_may_end.set()
-    assert (await collect(client.watch(job_id)))[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert (await collect(client.watch(job_id)))[-1].job.state == jobs_pb2.JOB_STATE_SUCCEEDED
 
 
 async def test_backup_runs_although_its_handle_is_never_used(running: tuple[Coordinator, AsyncBackups]) -> None:
@@ -200,7 +200,7 @@ async def test_handle_shows_progress_waits_again_after_a_timeout_and_cancels(
     assert (current.job_id, current.step, current.progress.unit) == (backup.id, "snapshot", "pages")
     assert (await client.get(backup.id)).proto.progress.total == current.progress.total
     cancelled = (await backup.cancel()).proto
-    assert cancelled.state == job_pb2.JOB_STATE_CANCELLED
+    assert cancelled.state == jobs_pb2.JOB_STATE_CANCELLED
     assert not cancelled.HasField("progress")
     with raises_error(reasons.backup_cancelled):
         await backup.wait()
@@ -219,7 +219,7 @@ async def test_cancel_ends_job(running: tuple[Coordinator, AsyncBackups], cluste
     creating = asyncio.create_task(back_up(client))
     await async_until(lambda: "take_snapshot" in cluster.calls)
     job = (await client.cancel((await client.list())[0].id)).proto
-    assert job.state == job_pb2.JOB_STATE_CANCELLED
+    assert job.state == jobs_pb2.JOB_STATE_CANCELLED
     assert cluster.lease is None
     await async_until(lambda: not cluster.running_workers)
     with raises_error(reasons.backup_cancelled):
@@ -251,7 +251,7 @@ async def test_failure_is_typed_and_releases_lease(
     assert cluster.lease is None
     assert await coordinator.snapshots.list() == []
     job = (await client.list())[0].proto
-    assert job.state == job_pb2.JOB_STATE_FAILED
+    assert job.state == jobs_pb2.JOB_STATE_FAILED
     assert job.error.reason == raised.reason
     with raises_error(raised):
         await collect(client.watch(job.id))
@@ -277,7 +277,7 @@ async def test_backup_replaces_a_removed_replica(
     _, client = running
     cluster.fail["acquire_lease"] = [reasons.unknown_node(node_id=2, known="1, 3")]
     job = await back_up(client)
-    assert (job.state, job.backup.node_id) == (job_pb2.JOB_STATE_SUCCEEDED, 3)
+    assert (job.state, job.backup.node_id) == (jobs_pb2.JOB_STATE_SUCCEEDED, 3)
 
 
 async def test_backup_continues_on_another_replica(
@@ -286,7 +286,7 @@ async def test_backup_continues_on_another_replica(
     _, client = running
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     job = await back_up(client)
-    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == [2, 3]
     assert any("connection reset" in event.text for event in job.events)
     # It would be the turn of node 2, but its last backup failed. A preview says this, and drains no node.
@@ -313,7 +313,7 @@ async def test_replica_that_died_at_log_position_is_not_awaited(
 
     cluster.hooks["checkpoint_answer"] = lose_checkpoint
     job = await back_up(client, node_id=wanted)
-    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert cluster.drained == taken, "one that the user named is tried again"
     assert any("has no checkpoint" in event.text for event in job.events)
 
@@ -345,7 +345,7 @@ async def test_serving_replica_replaces_dead_replica(
     cluster.fail["worker"] = [errors.Unavailable(addresses="n:2", seconds=1, detail="connection reset")]
     cluster.worker_may_end.set()
     job = await creating
-    assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 3, False)
+    assert (job.state, job.backup.node_id, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, 3, False)
     assert (cluster.drained, cluster.kept_serving) == ([2], [3])
     assert cluster.calls["checkpoint"] == 2, "each attempt has its own log position"
 
@@ -369,7 +369,7 @@ async def test_a_degraded_cluster_is_backed_up_without_draining(
         await back_up(client, drain="always")
     assert [one.drained for one in await client.preview()] == [False] * 3
     job = await back_up(client)
-    assert (job.state, job.backup.node_id, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, 2, False)
+    assert (job.state, job.backup.node_id, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, 2, False)
     assert "node 3 does not answer" in job.backup.drain_reason
     assert (list(job.backup.confirmed_nodes), job.backup.replicas) == ([1, 2], 3)
     assert (cluster.drained, cluster.kept_serving) == ([], [2])
@@ -389,7 +389,7 @@ async def test_backup_handles_degradation_seen_only_by_leader(
     _, client = running
     cluster.fail["acquire_lease"] = [errors.ClusterDegraded(detail="node 3 is 99999 entries behind")]
     job = await back_up(client)
-    assert (job.state, job.backup.drained) == (job_pb2.JOB_STATE_SUCCEEDED, False)
+    assert (job.state, job.backup.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, False)
     assert "99999 entries behind" in job.backup.drain_reason
 
 
@@ -429,7 +429,7 @@ async def test_snapshot_under_lost_lease_is_not_published(
     cluster.expire_lease()
     cluster.worker_may_end.set()
     job = await creating
-    assert (job.state, cluster.calls["acquire_lease"]) == (job_pb2.JOB_STATE_SUCCEEDED, 2), (
+    assert (job.state, cluster.calls["acquire_lease"]) == (jobs_pb2.JOB_STATE_SUCCEEDED, 2), (
         "the job starts again under a new lease"
     )
     assert [summary.id for summary in await coordinator.snapshots.list()] == [job.snapshot_id]
@@ -452,7 +452,7 @@ async def test_lease_is_recovered_after_lost_drain_response(
 ) -> None:
     _, client = running
     cluster.fail["acquire_lease_answer"] = [errors.OutcomeUnknown(detail="the connection broke")]
-    assert (await back_up(client)).state == job_pb2.JOB_STATE_SUCCEEDED
+    assert (await back_up(client)).state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert cluster.lease is None
 
 
@@ -482,7 +482,7 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
 
     without_access, cluster.hooks["check_repository"] = {2}, check_mount
     job = await back_up(client)
-    assert (job.state, cluster.drained) == (job_pb2.JOB_STATE_SUCCEEDED, [3])
+    assert (job.state, cluster.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
     with raises_error(reasons.node_cannot_write, match="Node 2"):
         await back_up(client, node_id=2)
@@ -511,7 +511,7 @@ async def test_a_node_that_cannot_reach_the_repository_is_avoided_but_not_blamed
     # For a known repository, the worker waits for the end of the outage.
     cut_off = {1, 2, 3}
     job = await back_up(client)
-    assert (job.state, job.backup.failed_nodes) == (job_pb2.JOB_STATE_SUCCEEDED, [])
+    assert (job.state, job.backup.failed_nodes) == (jobs_pb2.JOB_STATE_SUCCEEDED, [])
 
 
 async def test_worker_is_waited_for_until_its_request_is_overdue(
@@ -590,7 +590,7 @@ async def test_watcher_follows_job_to_next_coordinator(cluster: BackupCluster, t
         cluster.worker_may_end.set()
         job = await creating
     assert job.id == left.id
-    assert job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert len(cluster.drained) == 2
     assert full_flags == [True, True]
     assert cluster.lease is None
@@ -600,7 +600,9 @@ async def test_coordinator_stop_releases_lease(cluster: BackupCluster, tmp_path:
     cluster.worker_may_end.clear()
     async with serving(cluster, new_repository(tmp_path)) as (coordinator, _):
         await coordinator.jobs.ready.wait()
-        await coordinator.leading.start_backup(backup_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository)
+        await coordinator.leading.start_backup(
+            backup_job_pb2.CreateBackupRequest(lease_ms=60_000), coordinator.repository
+        )
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await coordinator.leading.stop()
         assert cluster.lease is None
@@ -608,14 +610,14 @@ async def test_coordinator_stop_releases_lease(cluster: BackupCluster, tmp_path:
 
 async def test_a_request_that_is_sent_again_follows_the_same_job(cluster: BackupCluster, tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
-    request = backup_pb2.CreateBackupRequest(request_id="mine", rate_limit=7)
+    request = backup_job_pb2.CreateBackupRequest(request_id="mine", rate_limit=7)
     async with serving(cluster, repository) as (one, _), serving(cluster, repository, "two") as (two, _):
         await one.jobs.ready.wait()
         cluster.worker_may_end.clear()
         first, again = await asyncio.gather(*(one.jobs.start(build_backup_job(request)) for _ in range(2)))
         assert first == again, "also if both arrive at the same moment"
         with raises_error(reasons.request_id_reused):
-            await one.jobs.start(build_backup_job(backup_pb2.CreateBackupRequest(request_id="mine")))
+            await one.jobs.start(build_backup_job(backup_job_pb2.CreateBackupRequest(request_id="mine")))
         await async_until(lambda: "take_snapshot" in cluster.calls)
         await one.leading.stop()
         await async_until(two.jobs.ready.is_set)

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import NodeStatus
 from quiesce_core.repository import Repository
 from quiesce_core.repository.storage import storage

@@ -8,7 +8,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import FileUnusable, InvalidRequest
-from quiesce.v1.orientdb_pb2 import ImportHeader, ImportSettings
+from quiesce.v1.orientdb_files_pb2 import ImportHeader, ImportSettings
 from quiesce_cli.terminal.commands.data.import_ import import_options_from_message, import_options_to_message
 from quiesce_coordinator.api.orientdb import IMPORT, ImportTask
 from quiesce_coordinator.jobs.spool import Spool

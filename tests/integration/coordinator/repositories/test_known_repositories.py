@@ -11,9 +11,10 @@ import pytest
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotAllowed, RepositoryMissing
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.snapshot_pb2 import AcceptRepositoryRequest
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.snapshots_pb2 import AcceptRepositoryRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_coordinator.repositories.access import Repositories
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key

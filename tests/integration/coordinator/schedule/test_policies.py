@@ -22,9 +22,9 @@ from quiesce.errors import InvalidRequest
 from quiesce.records import create, decode_document, encode_document
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.conversion import to_datetime, to_protos
-from quiesce.v1 import job_pb2, policy_pb2, policy_pb2_grpc
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.job_pb2 import JobState
+from quiesce.v1 import jobs_pb2, policies_pb2, policies_pb2_grpc
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.jobs_pb2 import JobState
 from quiesce_coordinator.api.policies import PoliciesService
 from quiesce_coordinator.policies.policies import BackupPolicy, PolicyRuns
 from quiesce_coordinator.policies.spec import normalize_spec
@@ -48,23 +48,23 @@ HOUR = 60 * MINUTE
 START = 1_795_000_000_000 // HOUR * HOUR
 
 
-async def create_from_spec(client: AsyncPolicies, spec: policy_pb2.PolicySpec) -> models.Policy:
+async def create_from_spec(client: AsyncPolicies, spec: policies_pb2.PolicySpec) -> models.Policy:
     """Send any message, as a client in another language can."""
     return models.Policy.from_proto(await client._call(rpc.Policies.Create(spec=spec)))  # noqa: SLF001
 
 
 async def update_from_spec(
-    client: AsyncPolicies, name: str, spec: policy_pb2.PolicySpec, paths: list[str]
+    client: AsyncPolicies, name: str, spec: policies_pb2.PolicySpec, paths: list[str]
 ) -> models.Policy:
     return models.Policy.from_proto(
         await client._call(rpc.Policies.Update(name=name, spec=spec, fields={"paths": paths}))  # noqa: SLF001
     )
 
 
-def make_policy_spec(name: str = "hourly", **fields: object) -> policy_pb2.PolicySpec:
+def make_policy_spec(name: str = "hourly", **fields: object) -> policies_pb2.PolicySpec:
     retry_pause_ms = fields.pop("retry_pause_ms", 0)
-    schedule = policy_pb2.Schedule(every_ms=HOUR, retry_pause_ms=retry_pause_ms, **fields)  # type: ignore[arg-type]
-    return policy_pb2.PolicySpec(name=name, schedule=schedule)
+    schedule = policies_pb2.Schedule(every_ms=HOUR, retry_pause_ms=retry_pause_ms, **fields)  # type: ignore[arg-type]
+    return policies_pb2.PolicySpec(name=name, schedule=schedule)
 
 
 class TwoSites(Repositories):
@@ -118,7 +118,7 @@ class Coordinator:
 @contextlib.asynccontextmanager
 async def serving(coordinator: Coordinator, *, leads: bool = True) -> AsyncIterator[AsyncPolicies]:
     server = MemoryServer()
-    policy_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
+    policies_pb2_grpc.add_PoliciesServicer_to_server(coordinator.service, server.grpc)
     await coordinator.start(leads=leads)
     async with AsyncCoordinator(server.address) as client:
         try:
@@ -197,11 +197,11 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
     with raises_error(reasons.policy_exists):
         await create_from_spec(client, make_policy_spec())
     for wrong in (
-        policy_pb2.PolicySpec(name="no schedule"),
-        policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule()),
-        policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="at noon")),
-        policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="0 2 * * *", zone="Mars/Base")),
-        policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(every_ms=10)),
+        policies_pb2.PolicySpec(name="no schedule"),
+        policies_pb2.PolicySpec(name="a", schedule=policies_pb2.Schedule()),
+        policies_pb2.PolicySpec(name="a", schedule=policies_pb2.Schedule(cron="at noon")),
+        policies_pb2.PolicySpec(name="a", schedule=policies_pb2.Schedule(cron="0 2 * * *", zone="Mars/Base")),
+        policies_pb2.PolicySpec(name="a", schedule=policies_pb2.Schedule(every_ms=10)),
         make_policy_spec("a", retries=99),
         make_policy_spec("a", zone="Mars/Base"),
         make_policy_spec("a/b"),
@@ -218,7 +218,7 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
 
 
 def test_midnight_means_daily() -> None:
-    message = policy_pb2.PolicySpec(name="a", schedule=policy_pb2.Schedule(cron="@midnight"))
+    message = policies_pb2.PolicySpec(name="a", schedule=policies_pb2.Schedule(cron="@midnight"))
     assert Cron(normalize_spec(message).schedule.cron).fields == Cron("@daily").fields
 
 
@@ -240,7 +240,7 @@ async def test_second_manual_run_waits_for_first(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    await create_from_spec(client, make_policy_spec(overlap=policy_pb2.OVERLAP_WAIT))
+    await create_from_spec(client, make_policy_spec(overlap=policies_pb2.OVERLAP_WAIT))
     cluster.worker_may_end.clear()
     job = (await client.run("hourly")).job_id
     await async_until(lambda: cluster.drained)
@@ -255,7 +255,7 @@ async def test_overlap_cancel_cancels_running_backup(
     running: tuple[Coordinator, AsyncPolicies], cluster: BackupCluster
 ) -> None:
     coordinator, client = running
-    await create_from_spec(client, make_policy_spec(overlap=policy_pb2.OVERLAP_CANCEL))
+    await create_from_spec(client, make_policy_spec(overlap=policies_pb2.OVERLAP_CANCEL))
     cluster.worker_may_end.clear()
     first = (await client.run("hourly")).job_id
     await async_until(lambda: cluster.drained)
@@ -490,8 +490,8 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
     _, client = running
 
     async def warnings(number: int, copy_to: str = "offsite", **rules: int) -> list[str]:
-        spec = policy_pb2.PolicySpec(name=f"p{number}", schedule=policy_pb2.Schedule(cron="30 2 * * *"))
-        spec.retention.CopyFrom(policy_pb2.RetentionRules(**rules))
+        spec = policies_pb2.PolicySpec(name=f"p{number}", schedule=policies_pb2.Schedule(cron="30 2 * * *"))
+        spec.retention.CopyFrom(policies_pb2.RetentionRules(**rules))
         spec.copy_to.extend([copy_to] if copy_to else [])
         return list((await create_from_spec(client, spec)).warnings)
 
@@ -508,7 +508,7 @@ async def test_rules_that_keep_snapshots_longer_than_their_locks_cause_a_warning
     changed = await update_from_spec(
         client,
         "p2",
-        policy_pb2.PolicySpec(retention=policy_pb2.RetentionRules(within_ms=40 * 24 * HOUR)),
+        policies_pb2.PolicySpec(retention=policies_pb2.RetentionRules(within_ms=40 * 24 * HOUR)),
         ["retention.within_ms"],
     )
     assert "for 40 days" in changed.warnings[0]
@@ -525,14 +525,14 @@ async def test_an_update_changes_one_setting_and_keeps_the_rest(
     coordinator.at(START + HOUR)
     await wait_for_jobs(coordinator, 1)
     before = (await client.get("hourly")).proto
-    change = policy_pb2.PolicySpec(rate_limit=5)
+    change = policies_pb2.PolicySpec(rate_limit=5)
     after = (await update_from_spec(client, "hourly", change, ["rate_limit"])).proto
     assert (after.spec.rate_limit, after.last_success_ms, after.job_id) == (5, before.last_success_ms, before.job_id)
     assert [event.text for event in after.events] == [*(one.text for one in before.events), "changed: rate_limit"]
     after.spec.rate_limit = 0
     assert after.spec == before.spec
     # Back to the default; and a schedule of the other kind takes the place of the first.
-    change = policy_pb2.PolicySpec(schedule=policy_pb2.Schedule(cron="0 3 * * *"))
+    change = policies_pb2.PolicySpec(schedule=policies_pb2.Schedule(cron="0 3 * * *"))
     changed = (
         await update_from_spec(client, "hourly", change, ["schedule.cron", "schedule.retries", "retention.daily"])
     ).proto
@@ -551,7 +551,7 @@ async def test_concurrent_updates_are_all_applied(
     await create_from_spec(client, named)
     # Each has seen the policy before another one changes it.
     cluster.hooks["get_definition"] = lambda _: asyncio.sleep(0.05)
-    spec = policy_pb2.PolicySpec(rate_limit=5, lease_ms=60_000)
+    spec = policies_pb2.PolicySpec(rate_limit=5, lease_ms=60_000)
     spec.retention.daily = 4
     paths = ["rate_limit", "lease_ms", "retention.daily"]
     await asyncio.gather(*(update_from_spec(client, "hourly", spec, [path]) for path in paths))
@@ -562,10 +562,10 @@ async def test_concurrent_updates_are_all_applied(
 async def test_schedule_change_causes_no_missed_runs(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     await create_from_spec(
-        client, policy_pb2.PolicySpec(name="daily", schedule=policy_pb2.Schedule(every_ms=24 * HOUR))
+        client, policies_pb2.PolicySpec(name="daily", schedule=policies_pb2.Schedule(every_ms=24 * HOUR))
     )
     coordinator.time_ms = START + 5 * HOUR + 1
-    change = policy_pb2.PolicySpec(schedule=policy_pb2.Schedule(every_ms=HOUR))
+    change = policies_pb2.PolicySpec(schedule=policies_pb2.Schedule(every_ms=HOUR))
     assert (await update_from_spec(client, "daily", change, ["schedule.every_ms"])).proto.next_ms == START + 6 * HOUR
     await asyncio.sleep(0.2)
     assert await coordinator.jobs.list_jobs() == []
@@ -583,22 +583,22 @@ async def test_policy_must_name_existing_databases_and_repositories(
     await create_from_spec(client, spec)
     own = coordinator.repositories.get("").location
     for change, path, error in [
-        (policy_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
-        (policy_pb2.PolicySpec(repository="/of/a/stranger"), "repository", reasons.unknown_repository),
-        (policy_pb2.PolicySpec(copy_to=["offsite", "nowhere"]), "copy_to", reasons.unknown_repository),
-        (policy_pb2.PolicySpec(copy_to=["default"]), "copy_to", errors.InvalidRequest),
-        (policy_pb2.PolicySpec(copy_to=[own]), "copy_to", errors.InvalidRequest),
-        (policy_pb2.PolicySpec(name="other"), "name", errors.InvalidRequest),
-        (policy_pb2.PolicySpec(), "nothing", errors.InvalidRequest),
-        (policy_pb2.PolicySpec(), "databases.x", errors.InvalidRequest),
-        (policy_pb2.PolicySpec(), "schedule.every_ms", errors.InvalidRequest),
+        (policies_pb2.PolicySpec(databases=["shop", "gone"]), "databases", errors.UnknownDatabase),
+        (policies_pb2.PolicySpec(repository="/of/a/stranger"), "repository", reasons.unknown_repository),
+        (policies_pb2.PolicySpec(copy_to=["offsite", "nowhere"]), "copy_to", reasons.unknown_repository),
+        (policies_pb2.PolicySpec(copy_to=["default"]), "copy_to", errors.InvalidRequest),
+        (policies_pb2.PolicySpec(copy_to=[own]), "copy_to", errors.InvalidRequest),
+        (policies_pb2.PolicySpec(name="other"), "name", errors.InvalidRequest),
+        (policies_pb2.PolicySpec(), "nothing", errors.InvalidRequest),
+        (policies_pb2.PolicySpec(), "databases.x", errors.InvalidRequest),
+        (policies_pb2.PolicySpec(), "schedule.every_ms", errors.InvalidRequest),
     ]:
         with raises_error(error):
             await update_from_spec(client, "hourly", change, [path])
     with pytest.raises(errors.InvalidRequest):
-        await update_from_spec(client, "hourly", policy_pb2.PolicySpec(), [])
+        await update_from_spec(client, "hourly", policies_pb2.PolicySpec(), [])
     with raises_error(reasons.unknown_policy):
-        await update_from_spec(client, "daily", policy_pb2.PolicySpec(), ["databases"])
+        await update_from_spec(client, "daily", policies_pb2.PolicySpec(), ["databases"])
     assert (await client.get("hourly")).proto.spec.databases == ["shop"]
 
 
@@ -666,8 +666,8 @@ def test_policy_round_trips_through_its_document() -> None:
         "nightly",
         cron="30 2 * * *",
         zone="Europe/Berlin",
-        overlap=policy_pb2.OVERLAP_CANCEL,
-        missed=policy_pb2.MISSED_SKIP,
+        overlap=policies_pb2.OVERLAP_CANCEL,
+        missed=policies_pb2.MISSED_SKIP,
         retries=0,
         databases=("a", "b"),
         lease_ms=60_000,
@@ -686,7 +686,7 @@ def test_policy_history_is_bounded_and_deduplicated() -> None:
         policy = policy.with_event(number, f"{number // 2}")
     assert len(policy.events) == 50
     assert policy.events[-1].text == "99"
-    assert job_pb2.Job(policy="a").policy == "a"
+    assert jobs_pb2.Job(policy="a").policy == "a"
 
 
 async def test_keywords_change_and_reset_only_their_settings(running: tuple[Coordinator, AsyncPolicies]) -> None:

@@ -23,11 +23,12 @@ from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceErr
 from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
-from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
+from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER
 from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
-from quiesce.v1.record_pb2 import RecordId
-from quiesce.v1.snapshot_pb2 import GetSnapshotRequest
+from quiesce.v1.records_pb2 import RecordId
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
+from quiesce.v1.snapshots_pb2 import GetSnapshotRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_coordinator.api import snapshot_records as records
 from quiesce_coordinator.api.snapshot_records import SnapshotRecordsService
 from quiesce_coordinator.repositories.access import Repositories

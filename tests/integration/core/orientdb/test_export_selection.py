@@ -12,7 +12,7 @@ from dev.harness.paths import EXAMPLES, ROOT
 from quiesce import reasons
 from quiesce.errors import UnknownClass
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, decode_document
-from quiesce.v1.database_pb2 import PreserveSection, SchemaChange
+from quiesce.v1.databases_pb2 import PreserveSection, SchemaChange
 from quiesce_core.orientdb import (
     ExportOptions,
     ExportReport,

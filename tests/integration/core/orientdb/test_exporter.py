@@ -18,8 +18,8 @@ from hypothesis import strategies as st
 from dev.harness.paths import EXAMPLES, SMALL_EXPORTS
 from quiesce import reasons
 from quiesce.errors import FileUnusable, InvalidRequest, Unavailable, UnknownDatabase, suppress_errors
-from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster
-from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce.v1.databases_pb2 import ClassDefinition, RecordCluster
+from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_cli.terminal.commands.data.export import build_export_options
 from quiesce_core.orientdb import (
     ExportOptions,

@@ -18,8 +18,8 @@ from dev.harness.paths import EXAMPLES, SMALL_EXPORTS, WORLD
 from quiesce import reasons
 from quiesce.errors import DatabaseExists, FileUnusable, InvalidRequest, NoLeader, QuiesceError, UnknownDatabase
 from quiesce.records import create
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
-from quiesce.v1.record_pb2 import Operation, RecordKind
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexField, PropertyDefinition
+from quiesce.v1.records_pb2 import Operation, RecordKind
 from quiesce_core.orientdb import ExportSurvey, ImportOptions, ImportProgress, OnError, import_database
 from quiesce_core.orientdb.imports import plan as import_plan
 from quiesce_core.records import loader

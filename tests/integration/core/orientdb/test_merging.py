@@ -10,7 +10,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import ErrorKind, NoLeader, UnknownDatabase
-from quiesce.v1.database_pb2 import ClassDefinition, RecordCluster, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, RecordCluster, SchemaChange
 from quiesce_core.orientdb import (
     ImportOptions,
     ImportProgress,

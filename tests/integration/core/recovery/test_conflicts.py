@@ -12,8 +12,8 @@ from quiesce import reasons
 from quiesce.errors import FailedAfterChange, InvalidRequest, NoLeader
 from quiesce.records import RID, LinkBag, create, update
 from quiesce.records.changes import format_statement_id
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.recovery_pb2 import PartReport, Recovery
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.recovery_job_pb2 import PartReport, Recovery
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.commands.backups.recover import describe_result
 from quiesce_cli.terminal.part_recovery import format_planned_record

@@ -12,9 +12,9 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject, JobTakenOver, UnknownDatabase
 from quiesce.limits import FORMER_DATABASES
 from quiesce.records.types import MAX_CLUSTER_ID
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.peer_pb2 import Command, FormerDatabases
-from quiesce.v1.recovery_pb2 import RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import settle_attempts
 from quiesce_core.repository import open_repository

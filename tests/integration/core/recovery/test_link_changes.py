@@ -13,7 +13,7 @@ from quiesce.client.watch import RawWatchEvent
 from quiesce.errors import InvalidRequest
 from quiesce.records import RID, RawRecord, Record, create_edge, delete, update
 from quiesce.records.changes import WatchToken
-from quiesce.v1.change_pb2 import WatchResponse
+from quiesce.v1.changes_pb2 import WatchResponse
 from quiesce_core.repository.snapshots import changed_pages
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.schema.system import SYSTEM

@@ -14,9 +14,9 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import DamagedObject, FailedAfterChange, InvalidRequest, InvalidSchemaChange, StaleVersion
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.history_pb2 import FieldChange
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport
+from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_OMIT, RECORD_ACTION_OVERWRITE, PartReport
 from quiesce_core.recovery import worksheet
 from quiesce_core.recovery.checks import find_strong_components
 from quiesce_core.schema import write_budget

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from quiesce import reasons
 from quiesce.errors import NotApplied, QuiesceError, is_error
 from quiesce.records import RID, LinkBag, RawRecord, update
-from quiesce.v1.recovery_pb2 import (
+from quiesce.v1.recovery_job_pb2 import (
     RECORD_ACTION_OMIT,
     RECORD_ACTION_OVERWRITE,
     RECORD_ACTION_PUT_BACK,

@@ -12,10 +12,10 @@ from quiesce.errors import DamagedObject, FailedAfterChange, NoLeader
 from quiesce.records import RID, LinkBag, create, create_blob, delete, update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
-from quiesce.v1.database_pb2 import DropDatabaseRequest
+from quiesce.v1.databases_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
-from quiesce.v1.job_pb2 import Job
-from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
+from quiesce.v1.jobs_pb2 import Job
+from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.commands.backups.recover import describe_plan
 from quiesce_cli.terminal.main import run

@@ -8,7 +8,7 @@ from quiesce import reasons
 from quiesce.records import update
 from quiesce.records.changes import format_statement_id
 from quiesce.sql.writes import changes as sql_changes
-from quiesce.v1.database_pb2 import DropDatabaseRequest
+from quiesce.v1.databases_pb2 import DropDatabaseRequest
 from quiesce_node.offline import restore
 from tests.support.core.archived_site import ArchivedSite, read_ages, read_documents, site
 from tests.support.core.site import ADA, BOB, CY, NAME, limit_writes

@@ -13,7 +13,7 @@ from quiesce import reasons
 from quiesce.errors import DamagedObject
 from quiesce.limits import CHANGE_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id, generate_statement_id
-from quiesce.v1.change_pb2 import Change
+from quiesce.v1.changes_pb2 import Change
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive import outline as archive_outline

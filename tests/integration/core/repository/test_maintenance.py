@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from quiesce.errors import DamagedObject, RepositoryFull, RepositoryUnusable, UnknownDatabase
-from quiesce.v1.record_pb2 import ScanResponse
+from quiesce.v1.records_pb2 import ScanResponse
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.records.scans import PointExportClient

@@ -13,7 +13,7 @@ import pytest
 from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode, FileUnusable, RepositoryUnusable
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_cli.terminal.main import run
 from quiesce_coordinator.health.conditions import Condition, ConditionKind
 from quiesce_coordinator.health.rules import find_conditions

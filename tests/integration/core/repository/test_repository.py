@@ -16,7 +16,7 @@ from quiesce.errors import (
     RepositoryUnusable,
     UnknownSnapshot,
 )
-from quiesce.v1.snapshot_pb2 import VerifyProgress
+from quiesce.v1.snapshots_pb2 import VerifyProgress
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.maintenance.summary import DrillError, DrillRecord, put_drill_record, read_verified_times
 from quiesce_core.repository.snapshots.check import Depth, check_repository

@@ -18,8 +18,8 @@ from msgspec.structs import replace
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, FileUnusable, InvalidRequest, QuiesceError, RepositoryUnusable
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
 from quiesce_coordinator.jobs.recovery.process import RECOVERY
 from quiesce_coordinator.jobs.recovery.recovery_handler import build_recovery_job

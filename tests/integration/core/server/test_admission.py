@@ -26,8 +26,9 @@ from quiesce.errors import (
 from quiesce.limits import BATCH_OPERATIONS, CHANNEL_OPTIONS, MESSAGE_BYTES, REQUEST_BYTES, REQUEST_ELEMENTS
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import record_pb2, record_pb2_grpc
-from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER, User
+from quiesce.v1 import records_pb2, records_pb2_grpc
+from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_READER
+from quiesce.v1.users_pb2 import User
 from quiesce_core.server import access, admission, receiving
 from quiesce_core.server.access import Caller
 from quiesce_core.server.measurements import get_cancellation_code
@@ -37,7 +38,7 @@ from tests.support.errors import raises_error
 MIB = 1 << 20
 
 
-class Records(record_pb2_grpc.RecordsServicer):
+class Records(records_pb2_grpc.RecordsServicer):
     def __init__(self) -> None:
         self.hold = asyncio.Event()
         self.hold.set()
@@ -46,23 +47,23 @@ class Records(record_pb2_grpc.RecordsServicer):
         self.error: QuiesceError | None = None
         self.scanned = b""
 
-    async def Get(self, request: record_pb2.GetRequest, context: Any) -> record_pb2.GetResponse:  # noqa: N802
+    async def Get(self, request: records_pb2.GetRequest, context: Any) -> records_pb2.GetResponse:  # noqa: N802
         self.entered += 1
         await self.hold.wait()
         if self.error is not None:
             raise self.error
-        return record_pb2.GetResponse(
-            index=len(request.ids), records=[record_pb2.Record(body=bytes(self.answer_bytes))]
+        return records_pb2.GetResponse(
+            index=len(request.ids), records=[records_pb2.Record(body=bytes(self.answer_bytes))]
         )
 
-    async def Scan(self, request: record_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
-        await context.write(self.scanned or record_pb2.ScanResponse(index=request.limit))
+    async def Scan(self, request: records_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+        await context.write(self.scanned or records_pb2.ScanResponse(index=request.limit))
 
-    async def ScanIndex(self, request: record_pb2.ScanIndexRequest, context: Any) -> AsyncIterator[Any]:  # type: ignore[override]  # noqa: N802
+    async def ScanIndex(self, request: records_pb2.ScanIndexRequest, context: Any) -> AsyncIterator[Any]:  # type: ignore[override]  # noqa: N802
         self.entered += 1
         try:
             for _ in request.database:
-                yield record_pb2.ScanIndexResponse(entries=[record_pb2.IndexEntry(key=bytes(self.answer_bytes))])
+                yield records_pb2.ScanIndexResponse(entries=[records_pb2.IndexEntry(key=bytes(self.answer_bytes))])
         finally:
             self.entered -= 1
 
@@ -80,12 +81,12 @@ class ServerFixture:
         calls = self.server.admission.create_pool("data_calls", max_calls, _refusal)
         self.intake = self.server.create_intake(calls, admit=admit, latencies=latencies, packed=packed)
         self.reader = self.server.pools.reader
-        record_pb2_grpc.add_RecordsServicer_to_server(self.records, self.intake.as_server)
+        records_pb2_grpc.add_RecordsServicer_to_server(self.records, self.intake.as_server)
 
     async def __aenter__(self) -> "ServerFixture":
         self.port = await self.server.start(["quiesce.v1.Records"])
         self.channel = open_channel(f"127.0.0.1:{self.port}")
-        self.stub = record_pb2_grpc.RecordsStub(self.channel)
+        self.stub = records_pb2_grpc.RecordsStub(self.channel)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -113,18 +114,18 @@ async def refusal(call: Any) -> QuiesceError:
     return from_rpc_error(failed.value, addresses="a")
 
 
-def get(ids: int = 0) -> record_pb2.GetRequest:
-    return record_pb2.GetRequest(database="d", ids=[record_pb2.RecordId()] * ids, max_response_bytes=MESSAGE_BYTES)
+def get(ids: int = 0) -> records_pb2.GetRequest:
+    return records_pb2.GetRequest(database="d", ids=[records_pb2.RecordId()] * ids, max_response_bytes=MESSAGE_BYTES)
 
 
 async def test_calls_within_limits_pass_unchanged() -> None:
     async with ServerFixture() as served:
         assert (await served.stub.Get(get(3))).index == 3
-        [message] = [message async for message in served.stub.Scan(record_pb2.ScanRequest(limit=7))]
+        [message] = [message async for message in served.stub.Scan(records_pb2.ScanRequest(limit=7))]
         assert message.index == 7
-        entries = served.stub.ScanIndex(record_pb2.ScanIndexRequest(database="abc"))
+        entries = served.stub.ScanIndex(records_pb2.ScanIndexRequest(database="abc"))
         assert len([message async for message in entries]) == 3
-        assert (await refusal(served.stub.Lookup(record_pb2.LookupRequest()))).reason == "INVALID_REQUEST"
+        assert (await refusal(served.stub.Lookup(records_pb2.LookupRequest()))).reason == "INVALID_REQUEST"
         await served.empty()
 
 
@@ -145,7 +146,7 @@ def test_cancelled_call_is_counted_by_its_remaining_time(remaining_s: float | No
 async def test_calls_are_counted_by_method_and_result() -> None:
     async with ServerFixture() as served:
         await served.stub.Get(get())
-        assert [message async for message in served.stub.Scan(record_pb2.ScanRequest())]
+        assert [message async for message in served.stub.Scan(records_pb2.ScanRequest())]
         served.records.error = NotLeader(node_id=1, leader_address="")
         await refusal(served.stub.Get(get()))
         served.records.hold.clear()
@@ -171,8 +172,8 @@ async def test_calls_are_counted_by_method_and_result() -> None:
 
 async def test_serialized_response_is_sent_unchanged() -> None:
     async with ServerFixture(packed={"/quiesce.v1.Records/Scan"}) as served:
-        served.records.scanned = record_pb2.ScanResponse(index=9).SerializeToString()
-        [message] = [message async for message in served.stub.Scan(record_pb2.ScanRequest())]
+        served.records.scanned = records_pb2.ScanResponse(index=9).SerializeToString()
+        [message] = [message async for message in served.stub.Scan(records_pb2.ScanRequest())]
         assert message.index == 9
         assert (await served.stub.Get(get(3))).index == 3
 
@@ -182,7 +183,7 @@ async def test_call_above_limit_is_refused_unread_until_slot_is_free() -> None:
         served.records.hold.clear()
         waiting = [asyncio.ensure_future(served.stub.Get(get())) for _ in range(2)]
         await async_until(lambda: served.records.entered == 2)
-        for call in (served.stub.Get(get()), _first(served.stub.Scan(record_pb2.ScanRequest()))):
+        for call in (served.stub.Get(get()), _first(served.stub.Scan(records_pb2.ScanRequest()))):
             assert is_error(await refusal(call), reasons.node_overloaded, reasons.user_throttled)
         served.records.hold.set()
         await asyncio.gather(*waiting)
@@ -200,7 +201,7 @@ async def test_refused_call_ends_before_its_request_arrives() -> None:
         # It never comes.
         assert isinstance(await refusal(send()), NotLeader)
         assert not served.records.entered
-        [message] = [message async for message in served.stub.Scan(record_pb2.ScanRequest(limit=7))]
+        [message] = [message async for message in served.stub.Scan(records_pb2.ScanRequest(limit=7))]
         assert message.index == 7
         await served.empty()
 
@@ -265,7 +266,7 @@ async def test_stalled_connection_does_not_block_others(monkeypatch: pytest.Monk
         send: Any = served.channel.stream_unary("/quiesce.v1.Records/Get")
         silent = [send() for _ in range(200)]
         await async_until(lambda: served.intake.calls.used + served.reader.late.refusals.total() >= 200)
-        stub = record_pb2_grpc.RecordsStub(other)
+        stub = records_pb2_grpc.RecordsStub(other)
         # The first waits until the silent connection is known; the time of 200 such requests would be 25 s.
         async with asyncio.timeout(10):
             for _ in range(50):
@@ -307,12 +308,12 @@ async def test_call_is_refused_after_slot_timeout(monkeypatch: pytest.MonkeyPatc
 
 async def test_a_request_is_measured_before_it_is_parsed() -> None:
     async with ServerFixture() as served:
-        ids = [record_pb2.RecordId(cluster=32_767, position=1 << 62)] * 10_000
-        assert (await served.stub.Get(record_pb2.GetRequest(database="d", ids=ids))).index == 10_000
-        error = await refusal(served.stub.Get(record_pb2.GetRequest(database="d" * REQUEST_BYTES)))
+        ids = [records_pb2.RecordId(cluster=32_767, position=1 << 62)] * 10_000
+        assert (await served.stub.Get(records_pb2.GetRequest(database="d", ids=ids))).index == 10_000
+        error = await refusal(served.stub.Get(records_pb2.GetRequest(database="d" * REQUEST_BYTES)))
         assert is_error(error, reasons.request_too_large)
         assert error.fields == {"method": "/quiesce.v1.Records/Get", "limit": str(REQUEST_BYTES), "unit": "bytes"}
-        error = await refusal(served.stub.Get(record_pb2.GetRequest(database="d" * 5_000)))
+        error = await refusal(served.stub.Get(records_pb2.GetRequest(database="d" * 5_000)))
         assert error.fields["unit"] == "characters in `database`"
         send: Any = served.channel.unary_unary("/quiesce.v1.Records/Get")
         assert isinstance(await refusal(send(b"\xff")), InvalidRequest)
@@ -323,7 +324,7 @@ async def test_a_request_is_measured_before_it_is_parsed() -> None:
 async def test_compressed_request_is_refused_before_it_is_unpacked(compression: grpc.Compression) -> None:
     async with ServerFixture() as served:
         # Unpacked, it would be refused for its size.
-        request = record_pb2.GetRequest(database="d" * 2 * REQUEST_BYTES)
+        request = records_pb2.GetRequest(database="d" * 2 * REQUEST_BYTES)
         error = await refusal(served.stub.Get(request, compression=compression))
         assert isinstance(error, InvalidRequest)
         assert "is compressed" in error.message()
@@ -331,7 +332,7 @@ async def test_compressed_request_is_refused_before_it_is_unpacked(compression: 
 
 async def test_memory_of_open_requests_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "OPEN_REQUESTS_BYTES", 200_000)
-    large = record_pb2.GetRequest(ids=[record_pb2.RecordId(position=1 << 62)] * 10_000)
+    large = records_pb2.GetRequest(ids=[records_pb2.RecordId(position=1 << 62)] * 10_000)
     async with ServerFixture() as served:
         served.records.hold.clear()
         first = asyncio.ensure_future(served.stub.Get(large))
@@ -343,15 +344,15 @@ async def test_memory_of_open_requests_is_bounded(monkeypatch: pytest.MonkeyPatc
 
 
 def test_elements_are_counted_at_every_level() -> None:
-    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", record_pb2.WriteRequest.FromString)
+    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", records_pb2.WriteRequest.FromString)
     many = REQUEST_ELEMENTS + 1
-    bodies = record_pb2.Fill(bodies=[b""] * many)
-    positions = record_pb2.Fill(positions=range(many))
+    bodies = records_pb2.Fill(bodies=[b""] * many)
+    positions = records_pb2.Fill(positions=range(many))
     unknown = b"\x98\x06\x00" * many
     for request in (
-        record_pb2.WriteRequest(operations=[record_pb2.Operation()] * many).SerializeToString(),
-        record_pb2.WriteRequest(operations=[record_pb2.Operation(fill=bodies)]).SerializeToString(),
-        record_pb2.WriteRequest(operations=[record_pb2.Operation(fill=positions)]).SerializeToString(),
+        records_pb2.WriteRequest(operations=[records_pb2.Operation()] * many).SerializeToString(),
+        records_pb2.WriteRequest(operations=[records_pb2.Operation(fill=bodies)]).SerializeToString(),
+        records_pb2.WriteRequest(operations=[records_pb2.Operation(fill=positions)]).SerializeToString(),
         unknown,
     ):
         with raises_error(reasons.request_too_large) as raised:
@@ -365,20 +366,20 @@ def test_elements_are_counted_at_every_level() -> None:
     ids=["number above 64 bits", "group", "in an operation"],
 )
 def test_request_is_refused_if_its_elements_cannot_be_counted(field: bytes) -> None:
-    record_pb2.WriteRequest.FromString(field)
-    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", record_pb2.WriteRequest.FromString)
+    records_pb2.WriteRequest.FromString(field)
+    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", records_pb2.WriteRequest.FromString)
     with pytest.raises(InvalidRequest):
         parse(field + b"\x12\x00" * REQUEST_ELEMENTS)
 
 
 def test_the_largest_batches_pass() -> None:
-    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", record_pb2.WriteRequest.FromString)
-    create = record_pb2.Create(class_name="C" * 100, kind=1, body=b"{" * 1_600, position=1 << 60)
-    batch = record_pb2.WriteRequest(operations=[record_pb2.Operation(create=create)] * BATCH_OPERATIONS)
+    parse = admission.make_bounded_parser("/quiesce.v1.Records/Write", records_pb2.WriteRequest.FromString)
+    create = records_pb2.Create(class_name="C" * 100, kind=1, body=b"{" * 1_600, position=1 << 60)
+    batch = records_pb2.WriteRequest(operations=[records_pb2.Operation(create=create)] * BATCH_OPERATIONS)
     assert parse(batch.SerializeToString()) == batch
     positions = [(1 << 62) + number for number in range(BATCH_OPERATIONS)]
-    fill = record_pb2.Fill(positions=positions, versions=[1 << 30] * len(positions), bodies=[b"x" * 1_600] * 10_000)
-    batch = record_pb2.WriteRequest(operations=[record_pb2.Operation(fill=fill)])
+    fill = records_pb2.Fill(positions=positions, versions=[1 << 30] * len(positions), bodies=[b"x" * 1_600] * 10_000)
+    batch = records_pb2.WriteRequest(operations=[records_pb2.Operation(fill=fill)])
     assert parse(batch.SerializeToString()) == batch
 
 
@@ -407,9 +408,9 @@ async def test_a_response_has_at_most_the_size_that_the_request_allows() -> None
     async with ServerFixture() as served:
         served.records.answer_bytes = 4 * MIB
         for allowed in (0, 4 * MIB):
-            error = await refusal(served.stub.Get(record_pb2.GetRequest(max_response_bytes=allowed)))
+            error = await refusal(served.stub.Get(records_pb2.GetRequest(max_response_bytes=allowed)))
             assert is_error(error, reasons.max_response_bytes_exceeded)
-        await served.stub.Get(record_pb2.GetRequest(max_response_bytes=5 * MIB))
+        await served.stub.Get(records_pb2.GetRequest(max_response_bytes=5 * MIB))
 
 
 async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -418,7 +419,7 @@ async def test_unsent_response_bytes_are_bounded(monkeypatch: pytest.MonkeyPatch
         served.records.answer_bytes = 8 * MIB
         # Streams are read when one asks, so these answers stay with the server.
         stream: Any = channel.unary_stream(
-            "/quiesce.v1.Records/Get", request_serializer=record_pb2.GetRequest.SerializeToString
+            "/quiesce.v1.Records/Get", request_serializer=records_pb2.GetRequest.SerializeToString
         )
         waiting = []
         for ahead in range(2):
@@ -443,9 +444,9 @@ async def test_latencies_exclude_refused_calls() -> None:
     waits = RecordedLatencies()
     async with ServerFixture(max_calls=4, latencies={"/quiesce.v1.Records/Get": waits}) as served:
         await served.stub.Get(get())
-        await served.stub.Scan(record_pb2.ScanRequest()).read()
+        await served.stub.Scan(records_pb2.ScanRequest()).read()
         # A coordinator must not measure its own calls.
-        await served.stub.Get(record_pb2.GetRequest(database="system"))
+        await served.stub.Get(records_pb2.GetRequest(database="system"))
         assert len(waits) == 1
         served.records.error = NotLeader(node_id=1, leader_id=2, address="a")
         await refusal(served.stub.Get(get()))
@@ -477,9 +478,9 @@ async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.Mon
     async with ServerFixture() as served, served.reluctant_channel() as channel:
         served.records.answer_bytes = 40 << 10
         stream: Any = channel.unary_stream(
-            "/quiesce.v1.Records/ScanIndex", request_serializer=record_pb2.ScanIndexRequest.SerializeToString
+            "/quiesce.v1.Records/ScanIndex", request_serializer=records_pb2.ScanIndexRequest.SerializeToString
         )
-        call = stream(record_pb2.ScanIndexRequest(database="abcdefgh"))
+        call = stream(records_pb2.ScanIndexRequest(database="abcdefgh"))
         await async_until(lambda: served.records.entered == 1)
         await async_until(lambda: served.records.entered == 0)
 
@@ -514,19 +515,19 @@ async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pyte
             user.databases[:] = ["shop", "other"]
         return Caller.from_user(user)
 
-    class Endless(record_pb2_grpc.RecordsServicer):
-        async def Scan(self, _: record_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
+    class Endless(records_pb2_grpc.RecordsServicer):
+        async def Scan(self, _: records_pb2.ScanRequest, context: Any) -> None:  # type: ignore[override]  # noqa: N802
             while True:
-                await context.write(record_pb2.ScanResponse())
+                await context.write(records_pb2.ScanResponse())
                 await asyncio.sleep(0.001)
 
     guard = access.Authorizer(lambda: b"")
     guard.authenticate_user = find
     server = RpcServer("127.0.0.1:0", credentials=lambda: None, make_authorizer=lambda: guard)
-    record_pb2_grpc.add_RecordsServicer_to_server(Endless(), server.grpc)
+    records_pb2_grpc.add_RecordsServicer_to_server(Endless(), server.grpc)
     async with open_channel(f"127.0.0.1:{await server.start([])}") as channel:
         metadata = ((AUTHORIZATION, f"{BEARER}token"),)
-        stream: Any = record_pb2_grpc.RecordsStub(channel).Scan(record_pb2.ScanRequest(), metadata=metadata)
+        stream: Any = records_pb2_grpc.RecordsStub(channel).Scan(records_pb2.ScanRequest(), metadata=metadata)
 
         error = None
         try:

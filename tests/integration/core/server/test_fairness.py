@@ -15,8 +15,9 @@ from dev.scripts.generate_docs import list_methods
 from quiesce.errors import NotAuthenticated, ServerOverloaded
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER, User
-from quiesce.v1.record_pb2 import OpenViewRequest
+from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER
+from quiesce.v1.records_pb2 import OpenViewRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import admission, receiving, server
 from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right

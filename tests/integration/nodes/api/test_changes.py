@@ -15,9 +15,9 @@ from quiesce.client import WatchEvent
 from quiesce.errors import ChangesTrimmed, InvalidRequest, NoLeader, OutOfService, UnknownDatabase, WrongCluster
 from quiesce.limits import BATCH_BYTES, CHANGE_LOG_KEPT_S, RECORD_BYTES
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1 import change_pb2_grpc, node_pb2, node_pb2_grpc
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1.change_pb2 import WatchRequest
+from quiesce.v1 import changes_pb2_grpc, node_pb2, node_pb2_grpc
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1.changes_pb2 import WatchRequest
 from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
@@ -87,7 +87,7 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
         self.server = RpcServer("127.0.0.1:0")
         packed = {f"/quiesce.v1.Changes/{method}" for method in ("Watch", "WatchAll")}
         intake = self.server.create_intake(calls.create_pool("calls", 100), packed=packed)
-        change_pb2_grpc.add_ChangesServicer_to_server(self.service, intake.as_server)
+        changes_pb2_grpc.add_ChangesServicer_to_server(self.service, intake.as_server)
         node_pb2_grpc.add_NodeServicer_to_server(self, self.server.grpc)
 
     async def ListMembers(self, _request: Any, _context: Any) -> node_pb2.MemberList:  # noqa: N802

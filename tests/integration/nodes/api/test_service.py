@@ -13,7 +13,7 @@ from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, NoLeader, OutOfService, WrongCluster, is_error
 from quiesce.rpc import from_rpc_error, open_channel
-from quiesce.v1 import access_pb2, access_pb2_grpc, database_pb2, node_pb2, node_pb2_grpc, record_pb2, record_pb2_grpc
+from quiesce.v1 import databases_pb2, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc, users_pb2, users_pb2_grpc
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_node.api.databases import strip_definition_if_too_large
@@ -33,7 +33,7 @@ from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.errors import raises_error
 from tests.support.nodes.records_node import new_scheduler
 
-REQUEST = record_pb2.OpenSessionRequest()
+REQUEST = records_pb2.OpenSessionRequest()
 
 
 class FakeContext:
@@ -124,7 +124,7 @@ async def test_drained_node_redirects_reads_and_accepts_changes():
 
 def test_a_change_with_an_unknown_field_is_refused():
     calls, _ = make_calls()
-    newer = record_pb2.OpenSessionRequest.FromString(b"\x98\x06\x01")
+    newer = records_pb2.OpenSessionRequest.FromString(b"\x98\x06\x01")
     with pytest.raises(InvalidRequest, match="OpenSessionRequest has an unknown field with number 99"):
         calls.admit_change(FakeContext(), newer)
 
@@ -193,11 +193,11 @@ class FakeView:
 
 
 def scan(clusters, **request):
-    database = database_pb2.Database(
-        name="d", clusters=[database_pb2.RecordCluster(id=key, records=len(clusters[key])) for key in clusters]
+    database = databases_pb2.Database(
+        name="d", clusters=[databases_pb2.RecordCluster(id=key, records=len(clusters[key])) for key in clusters]
     )
-    asked = record_pb2.ScanRequest(**{"database": "d", "whole_database": True, **request})
-    return list(map(record_pb2.ScanResponse.FromString, generate_scan_responses(FakeView(clusters), asked, database)))
+    asked = records_pb2.ScanRequest(**{"database": "d", "whole_database": True, **request})
+    return list(map(records_pb2.ScanResponse.FromString, generate_scan_responses(FakeView(clusters), asked, database)))
 
 
 def list_rids(messages):
@@ -224,10 +224,10 @@ def test_messages_of_a_scan_are_no_larger_than_the_request_allows():
 
 
 def test_change_response_omits_oversized_definition():
-    clusters = [database_pb2.RecordCluster(id=number, name="x" * 40) for number in range(100)]
-    database = database_pb2.Database(name="d", id=7, state=1, clusters=clusters, changed_at=9, request_id="r")
+    clusters = [databases_pb2.RecordCluster(id=number, name="x" * 40) for number in range(100)]
+    database = databases_pb2.Database(name="d", id=7, state=1, clusters=clusters, changed_at=9, request_id="r")
     assert strip_definition_if_too_large(database, 5_000) == database
-    assert strip_definition_if_too_large(database, 4_000) == database_pb2.Database(
+    assert strip_definition_if_too_large(database, 4_000) == databases_pb2.Database(
         name="d", id=7, state=1, changed_at=9, request_id="r"
     )
 
@@ -254,7 +254,7 @@ def test_scan_targets_order_limit_and_resume():
     for limit in range(1, 6):
         assert list_rids(scan(clusters, limit=limit)) == everything[:limit]
     for at, (cluster, position) in enumerate(everything):
-        after = record_pb2.RecordId(cluster=cluster, position=position)
+        after = records_pb2.RecordId(cluster=cluster, position=position)
         assert list_rids(scan(clusters, after=after)) == everything[at + 1 :]
 
 
@@ -343,13 +343,13 @@ async def test_node_awaiting_restore(tmp_path):
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
-        node, records = node_pb2_grpc.NodeStub(channel), record_pb2_grpc.RecordsStub(channel)
+        node, records = node_pb2_grpc.NodeStub(channel), records_pb2_grpc.RecordsStub(channel)
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
         for call in (
-            records.Get(record_pb2.GetRequest()),
+            records.Get(records_pb2.GetRequest()),
             node.AcquireLease(node_pb2.AcquireLeaseRequest()),
-            records.Scan(record_pb2.ScanRequest()).read(),
-            access_pb2_grpc.UsersStub(channel).Create(access_pb2.CreateUserRequest()),
+            records.Scan(records_pb2.ScanRequest()).read(),
+            users_pb2_grpc.UsersStub(channel).Create(users_pb2.CreateUserRequest()),
         ):
             with pytest.raises(grpc.aio.AioRpcError) as caught:
                 await call

@@ -18,10 +18,10 @@ from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
 from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase, is_error
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1.change_pb2 import WatchRequest, WatchResponse
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1.changes_pb2 import WatchRequest, WatchResponse
 from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.record_pb2 import ScanRequest
+from quiesce.v1.records_pb2 import ScanRequest
 from quiesce_node.api.changes import ChangesService
 from quiesce_node.api.records import generate_scan_responses
 from quiesce_node.api.views import get_online_database

@@ -13,7 +13,7 @@ import pytest
 
 from quiesce.limits import MEBIBYTE
 from quiesce.records import create_blob
-from quiesce.v1.database_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
+from quiesce.v1.databases_pb2 import DropDatabaseRequest, RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import SpaceHolder
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.disk import ballast, compactor

@@ -14,8 +14,8 @@ import pytest
 from dev.harness.reference_segments import encode_segments
 from quiesce import reasons
 from quiesce.errors import DamagedStore, FileUnusable, QuiesceError, Scope
-from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.orientdb.sections import sort_super_classes_first
 from quiesce_core.records.links import collect_property_types
 from quiesce_core.snapshot.containers import MalformedObject

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from quiesce import reasons
 from quiesce.errors import ExitCode, InvalidRequest
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository

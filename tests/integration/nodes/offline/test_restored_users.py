@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ExitCode
 from quiesce.v1.node_pb2 import NodeStatus, RestoreExclusions
-from quiesce.v1.snapshot_pb2 import RestoreSnapshotRequest
+from quiesce.v1.snapshots_pb2 import RestoreSnapshotRequest
 from quiesce_cli.terminal.main import run
 from quiesce_coordinator.jobs.restore import plan_restore
 from quiesce_core.repository import Repository, open_repository

@@ -9,7 +9,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable
-from quiesce.v1 import peer_pb2, record_pb2
+from quiesce.v1 import peer_pb2, records_pb2
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, read_identity
@@ -100,7 +100,7 @@ def test_no_node_is_drained_in_new_cluster(old: Path, tmp_path: Path) -> None:
 
 
 def test_a_write_that_is_sent_again_is_applied_once(tmp_path: Path) -> None:
-    opened = command(open_session=record_pb2.OpenSessionRequest(client="c"))
+    opened = command(open_session=records_pb2.OpenSessionRequest(client="c"))
     in_session = write(create("Person", name="once"), session_id=8 << 16, sequence=1)
     old = make_survivor_node(tmp_path / "old", *SETUP, [opened], [in_session], committed=2, applied=2)
     state = salvage_and_open(old, tmp_path / "new")

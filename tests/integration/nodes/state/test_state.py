@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from dev.harness.paths import ROOT
 from quiesce.errors import DamagedStore, DiskFailed
-from quiesce.v1 import database_pb2, record_pb2
+from quiesce.v1 import databases_pb2, records_pb2
 from quiesce_core.base import durable_files
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.state import ReplicatedState, replicated_state
@@ -55,7 +55,7 @@ def generate_entries(seed: int) -> list[Entry]:
     """A log with some of everything, failures included."""
     rng = random.Random(seed)
     entries = [
-        entry(5, new_database(), command(open_session=record_pb2.OpenSessionRequest(client="c"))),
+        entry(5, new_database(), command(open_session=records_pb2.OpenSessionRequest(client="c"))),
         entry(6),
         entry(7, alter(new_class("Person"), new_index("Person", "name")), new_database("other")),
     ]
@@ -66,11 +66,11 @@ def generate_entries(seed: int) -> list[Entry]:
         lambda n: write(create("Person", name=str(rng.randrange(30))), delete(6, rng.randrange(9))),
         lambda n: alter(new_index("Person", f"f{n}", kind="NOTUNIQUE")),
         lambda n: alter(new_class(f"Sub{rng.randrange(4)}", super_classes=["Person"])),
-        lambda n: alter(database_pb2.SchemaChange(drop_class=f"Sub{rng.randrange(4)}")),
-        lambda n: alter(database_pb2.SchemaChange(drop_index=f"Person.f{rng.randrange(60)}")),
+        lambda n: alter(databases_pb2.SchemaChange(drop_class=f"Sub{rng.randrange(4)}")),
+        lambda n: alter(databases_pb2.SchemaChange(drop_index=f"Person.f{rng.randrange(60)}")),
         lambda n: write(create(f"Sub{rng.randrange(4)}", name=str(rng.randrange(60)))),
         lambda n: write(create_in(3, b"{}"), database="other"),
-        lambda n: command(drop_database=database_pb2.DropDatabaseRequest(name="other")),
+        lambda n: command(drop_database=databases_pb2.DropDatabaseRequest(name="other")),
         lambda n: new_database("other"),
         lambda n: acquire_lease(1, ttl_ms=rng.randrange(1, 99)),
         lambda n: checkpoint_command(rng.randrange(60)),

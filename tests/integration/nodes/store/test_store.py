@@ -23,9 +23,9 @@ from quiesce import reasons
 from quiesce.errors import DamagedStore, ErrorKind, InvalidRequest, ReadTooLarge, UnknownDatabase
 from quiesce.limits import MEBIBYTE
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import RecordId
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import RecordId
 from quiesce_node.store import CheckpointReader, Store, StoreLoader, keys
 from quiesce_node.store.engine import META, PAGES, RECORDS, Engine
 from quiesce_node.store.store import encode_current_file
@@ -140,7 +140,7 @@ def test_scan_resumes_after_position(people: Replica, monkeypatch: pytest.Monkey
         for limit in range(8):
             packed = list(view.scan_packed("people", 6, 3, limit))
             assert sum(one.records for one in packed) == min(limit, 6)
-            found = record_pb2.ScanResponse.FromString(b"".join(one.wire for one in packed)).records
+            found = records_pb2.ScanResponse.FromString(b"".join(one.wire for one in packed)).records
             assert [r.position for r in found] == list(range(4, 10))[:limit]
 
 
@@ -206,7 +206,7 @@ def test_views_are_consistent_during_concurrent_writes(people: Replica, monkeypa
     assert len(seen) >= 10
 
 
-def update_to(cluster: int, position: int, n: int) -> record_pb2.Operation:
+def update_to(cluster: int, position: int, n: int) -> records_pb2.Operation:
     return update(cluster, position, b'{"n":%d}' % n)
 
 
@@ -392,7 +392,7 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     assert loaded.apply_refused(write(create("Person", name="0", city="elsewhere", x=1)))[0] == "DUPLICATE_KEY"
 
 
-def update_of(position: int) -> record_pb2.Operation:
+def update_of(position: int) -> records_pb2.Operation:
     return update(6, position, body("Person", name="0", city="moved"))
 
 
@@ -479,7 +479,7 @@ def test_packed_records_match_protobuf_encoding(rows: list[tuple[int, int, int, 
         keys.RECORD.pack(7, *place): keys.RECORD_HEADER.pack(version, kind) + raw
         for place, (version, kind, raw) in ordered
     }
-    expected = record_pb2.ScanResponse()
+    expected = records_pb2.ScanResponse()
     for (cluster, position), (version, kind, raw) in ordered:
         expected.records.add(cluster=cluster, position=position, version=version, kind=kind, body=raw)
     iterator = SimulatedIterator(Table(table, 0))

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from quiesce import AsyncClient
 from quiesce.records import RID, Record, create
 from quiesce.text import clock_ms
-from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from tests.robustness.nemesis.recorder import Recorder
 from tests.robustness.nemesis.workload_context import HistoryCut
 

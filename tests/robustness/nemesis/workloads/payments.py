@@ -16,7 +16,7 @@ from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.errors import NotApplied, OutcomeUnknown, QuiesceError, Scope, StaleVersion, TransactionAborted
 from quiesce.records import Record
 from quiesce.text import clock_ms
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.store import Store

@@ -10,7 +10,7 @@ from typing import Any
 from quiesce import AsyncClient
 from quiesce.errors import StaleVersion
 from quiesce.records import Record, update
-from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, SchemaChange
 from tests.robustness.nemesis.clients import WorkloadClient, open_way
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.key_history import Completion

@@ -10,7 +10,7 @@ from quiesce import AsyncClient
 from quiesce.errors import QuiesceError, StaleVersion
 from quiesce.records import Record, create, update
 from quiesce.text import clock_ms
-from quiesce.v1.record_pb2 import ScanResponse
+from quiesce.v1.records_pb2 import ScanResponse
 from tests.robustness.nemesis.clients import WorkloadClient, open_way
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand

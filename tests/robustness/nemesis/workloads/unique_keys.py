@@ -10,7 +10,7 @@ from typing import Any
 from quiesce import AsyncClient
 from quiesce.errors import DuplicateKey, UnknownRecord
 from quiesce.records import RID, Record, create, delete
-from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
+from quiesce.v1.databases_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, SchemaChange
 from tests.robustness.nemesis.clients import WorkloadClient, open_way
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.key_history import Completion, KeyHistory

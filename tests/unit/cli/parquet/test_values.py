@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 
 from quiesce.records import RID, Byte, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short, encode_document
 from quiesce.records import decode_document as decode
-from quiesce.v1.record_pb2 import RECORD_KIND_BLOB
+from quiesce.v1.records_pb2 import RECORD_KIND_BLOB
 from tests.support.client import strategies
 from tests.support.core.parquet_exports import ScannedDatabase, read_rows
 

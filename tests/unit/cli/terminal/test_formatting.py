@@ -11,11 +11,11 @@ from importlib import import_module
 import quiesce.v1
 from quiesce.records.changes import format_statement_id
 from quiesce.rpc.fields import TIMESTAMP_FIELDS
-from quiesce.v1.access_pb2 import User
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.history_pb2 import StatementSummary
-from quiesce.v1.job_pb2 import Job, JobEvent, JobState
+from quiesce.v1.jobs_pb2 import Job, JobEvent, JobState
 from quiesce.v1.node_pb2 import AcquireLeaseRequest, RestoreProgress, RestoreStep
+from quiesce.v1.users_pb2 import User
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.formatting import show_restore_progress
 from quiesce_cli.terminal.output import Output, StagedProgress

@@ -11,8 +11,8 @@ import yaml
 
 from quiesce.client.blocking import coordinator as blocking
 from quiesce.rpc.conversion import to_model
-from quiesce.v1.job_pb2 import JobEvent, JobProgress
-from quiesce.v1.snapshot_pb2 import SnapshotDetails
+from quiesce.v1.jobs_pb2 import JobEvent, JobProgress
+from quiesce.v1.snapshots_pb2 import SnapshotDetails
 from quiesce_cli.terminal import main
 from quiesce_cli.terminal.output import Output
 from tests.support.tools.output import JOB, POLICY, StubClient, make_snapshot_summary

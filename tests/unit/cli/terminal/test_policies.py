@@ -9,7 +9,7 @@ import pytest
 from quiesce.client.blocking import coordinator as blocking
 from quiesce.client.coordinator.policies import PolicySettings
 from quiesce.rpc.conversion import to_model
-from quiesce.v1.policy_pb2 import NextRun
+from quiesce.v1.policies_pb2 import NextRun
 from quiesce_cli.terminal.commands.backups.policies import create_policy
 from quiesce_cli.terminal.main import run
 from tests.support.tools.output import HOUR_MS, POLICY, run_json

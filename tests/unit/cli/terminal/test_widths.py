@@ -12,7 +12,7 @@ import pytest
 
 from quiesce.client.blocking import coordinator as blocking
 from quiesce.errors import Unavailable
-from quiesce.v1.job_pb2 import JOB_STATE_FAILED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, Job
 from quiesce.v1.node_pb2 import Member, MemberList, NodeRole, NodeStatus, ServingState
 from quiesce.v1.retention_pb2 import RetentionDecision
 from quiesce_cli.terminal import clients, main

@@ -12,10 +12,10 @@ import pytest
 from quiesce import models
 from quiesce.errors import RepositoryStalled
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthCondition, HealthReport
+from quiesce.v1.conditions_pb2 import ArchivePeriod, ArchiveStatus, HealthCondition, HealthReport
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce.v1.policy_pb2 import Policy, PolicySpec
-from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
+from quiesce.v1.policies_pb2 import Policy, PolicySpec
+from quiesce.v1.snapshots_pb2 import RepositoryStatus, SnapshotSummary
 from quiesce_cli.web.backups import BackupReader
 from quiesce_cli.web.headlines import build_restore_headline
 from quiesce_core.snapshot.lineage import Lineage

@@ -12,7 +12,7 @@ from quiesce.client import GetResult, WriteResult, WrittenRecord
 from quiesce.client.record_change import RecordChange
 from quiesce.errors import InvalidRequest, NotApplied, OutcomeUnknown, QuiesceError, StaleVersion, UnknownRecord
 from quiesce.records import RID, Document, Record, RecordKind, encode_document
-from quiesce.v1.record_pb2 import Operation
+from quiesce.v1.records_pb2 import Operation
 from tests.support.virtual_time import in_virtual_time
 
 ADA = RID(9, 1)

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from quiesce.errors import InvalidDocument
 from quiesce.indexing import KEY_TYPES, IndexPlan, plan_index
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField
 from quiesce_core._native import index_keys
 from quiesce_node.store import keys
 from quiesce_node.store.index_entries import build_key_extractor

@@ -38,7 +38,7 @@ from quiesce.records import (
     encode_key,
     update,
 )
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 from quiesce_core._native import doubtful_bodies, stored_records
 from quiesce_core.schema.bodies import validate_and_read_class
 from tests.support.client.strategies import documents, text, typed
@@ -343,7 +343,7 @@ def test_create_needs_class_or_record_cluster_and_no_class_conflict() -> None:
 
 
 def test_operations_other_than_create() -> None:
-    assert create_blob(b"\x00", cluster=7).create.kind == record_pb2.RECORD_KIND_BLOB
+    assert create_blob(b"\x00", cluster=7).create.kind == records_pb2.RECORD_KIND_BLOB
     assert update(RID(1, 2), {"a": 1}, expected_version=0).update.HasField("expected_version")
     assert not update(RID(1, 2), {"a": 1}).update.HasField("expected_version")
     assert update(RID(1, 2), b"raw").update.body == b"raw"
@@ -352,7 +352,7 @@ def test_operations_other_than_create() -> None:
 
 
 def test_record_from_proto() -> None:
-    record = RawRecord.from_proto(record_pb2.Record(cluster=1, position=2, version=3, kind=1, body=b'{"a":1}'))
+    record = RawRecord.from_proto(records_pb2.Record(cluster=1, position=2, version=3, kind=1, body=b'{"a":1}'))
     assert (record.rid, record.document()) == (RID(1, 2), {"a": 1})
     with pytest.raises(InvalidRequest, match="blob"):
         RawRecord(RID(1, 2), 1, RecordKind.BLOB, b"").document()

@@ -51,7 +51,7 @@ from quiesce.sql.syntax import (
     Subquery,
     Subscript,
 )
-from quiesce.v1.database_pb2 import Database, IndexDefinition, IndexField
+from quiesce.v1.databases_pb2 import Database, IndexDefinition, IndexField
 from tests.support.sampling import examples
 
 _WORDS = (

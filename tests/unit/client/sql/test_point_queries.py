@@ -9,7 +9,7 @@ import pytest
 from quiesce import reasons
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.point_queries import PointScriptSession, query_point_database
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING
 from tests.support.client.memory_point import MemoryPointDatabase
 from tests.support.cluster.database import SqlDatabase, row_to_dict
 from tests.support.errors import raises_error

@@ -8,7 +8,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import ClusterDegraded, ErrorKind, LeaseInUse
-from quiesce.v1.backup_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
+from quiesce.v1.backup_job_pb2 import DRAIN_ALWAYS, DRAIN_NEVER
 from quiesce_coordinator.jobs.backup.replicas import (
     LAG_STEP,
     ClusterSurvey,

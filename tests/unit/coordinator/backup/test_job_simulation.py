@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_SUCCEEDED
 from quiesce_coordinator.jobs.backup.lease import build_lease_owner
 from quiesce_coordinator.jobs.backup.timeouts import BackupStep
 from tests.support.coordinator.job_world import World

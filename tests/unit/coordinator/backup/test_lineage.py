@@ -12,9 +12,9 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import ArchiveDiverged, NotAllowed, UnknownSnapshot, is_error
 from quiesce.v1.access_pb2 import ROLE_ADMIN
-from quiesce.v1.backup_pb2 import CreateBackupRequest
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.snapshot_pb2 import HandOverSnapshotsRequest
+from quiesce.v1.snapshots_pb2 import HandOverSnapshotsRequest
 from quiesce_coordinator.cluster_state.cluster_watch import find_replacement_cluster
 from quiesce_coordinator.jobs.results import build_job_error
 from quiesce_coordinator.repositories.lineage import LineageDecisions, OwnLog, find_conflicts, inherit_decisions

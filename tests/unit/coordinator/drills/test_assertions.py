@@ -13,7 +13,7 @@ from quiesce.errors import InvalidRequest
 from quiesce.limits import ASSERTIONS
 from quiesce.sql.execution import run_query
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.v1.drill_pb2 import Assertion
+from quiesce.v1.drill_job_pb2 import Assertion
 from quiesce_coordinator.jobs.drill.assertion_process import check_assertion
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion, assertions_from_messages
 from tests.support.coordinator.specs import make_spec

@@ -15,11 +15,13 @@ from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncDrills
-from quiesce.v1 import job_pb2_grpc
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
-from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.policy_pb2 import GetPolicyRequest
+from quiesce.v1 import drills_pb2_grpc, jobs_pb2_grpc
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
+from quiesce.v1.drill_job_pb2 import Assertion
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.policies_pb2 import GetPolicyRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_cli.terminal.commands.backups.drills import get_outcome_name
 from quiesce_coordinator.api.jobs import DrillsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
@@ -102,8 +104,8 @@ async def coordinator(repository: str) -> AsyncIterator[Coordinator]:
 async def serving(coordinator: Coordinator) -> AsyncIterator[AsyncDrills]:
     server = MemoryServer()
     service = DrillsService(coordinator.jobs, coordinator.scheduler)
-    job_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
-    job_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
+    jobs_pb2_grpc.add_JobsServicer_to_server(JobsService(coordinator.jobs), server.grpc)
+    drills_pb2_grpc.add_DrillsServicer_to_server(service, server.grpc)
     async with AsyncCoordinator(server.address) as client:
         try:
             yield client.drills

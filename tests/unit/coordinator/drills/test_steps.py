@@ -19,8 +19,9 @@ from hypothesis import strategies as st
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind, FileUnusable, is_error
-from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.drill_job_pb2 import Assertion
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import is_running

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, Replication
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.standby_rules import check_standby
 from quiesce_coordinator.health.state import HealthState

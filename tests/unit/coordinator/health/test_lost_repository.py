@@ -6,8 +6,8 @@ import pytest
 
 from quiesce.errors import RepositoryStalled
 from quiesce.text import DAY_MS
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY, Replication
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import ConditionKind, Severity
 from quiesce_coordinator.policies.policies import BackupPolicy, choose_main_repository
 from quiesce_coordinator.upkeep.window import WindowState

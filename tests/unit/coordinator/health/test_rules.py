@@ -9,10 +9,10 @@ import pytest
 from quiesce.errors import Unavailable
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
-from quiesce.v1.health_pb2 import ArchiveStatus, CoordinatorStatus
-from quiesce.v1.job_pb2 import Job
+from quiesce.v1.conditions_pb2 import ArchiveStatus, CoordinatorStatus
+from quiesce.v1.jobs_pb2 import Job
 from quiesce.v1.node_pb2 import SERVING_STATE_DRAINED, SERVING_STATE_SERVING, Member, NodeStatus, ReplicaLease
-from quiesce.v1.snapshot_pb2 import RepositoryStatus
+from quiesce.v1.snapshots_pb2 import RepositoryStatus
 from quiesce_coordinator.health.conditions import ConditionKind, Severity
 from quiesce_coordinator.health.coordinators import CoordinatorRecord, is_obsolete
 from quiesce_coordinator.health.monitor import find_working_buckets

@@ -12,7 +12,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, ChangeLogStatus, Replication, StandbySource
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY, ArchiveCursor, ChangeLogStatus, Replication, StandbySource
 from quiesce.v1.node_pb2 import Member, NodeStatus
 from quiesce_coordinator.cluster_state.standbys import MAX_SILENCE_MS, REPORT_INTERVAL_MS, StandbyRosterStore
 from quiesce_coordinator.health.standby_rules import check_expected_standbys

@@ -13,7 +13,7 @@ import pytest
 from prometheus_client import Metric
 
 from quiesce.errors import NoLeader
-from quiesce.v1.job_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
+from quiesce.v1.jobs_pb2 import JOB_STATE_FAILED, JOB_STATE_SUCCEEDED, Job
 from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.health.conditions import ConditionKind
 from quiesce_coordinator.health.metrics import build_metrics

@@ -15,11 +15,11 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind, is_error
-from quiesce.v1 import job_pb2
+from quiesce.v1 import jobs_pb2
 from quiesce.v1.access_pb2 import RIGHT_BACKUP, RIGHT_MONITOR, RIGHT_READ, RIGHT_RESTORE
-from quiesce.v1.database_pb2 import DATABASE_STATE_IMPORTING
-from quiesce.v1.job_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobProgress
-from quiesce.v1.recovery_pb2 import RecoverRequest, Recovery
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING
+from quiesce.v1.jobs_pb2 import JOB_KIND_RECOVERY, JOB_STATE_SUCCEEDED, Job, JobProgress
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, Recovery
 from quiesce_coordinator.api.jobs import JobsService
 from quiesce_coordinator.api.recoveries import RecoveriesService
 from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS
@@ -119,7 +119,7 @@ def call_run(service: Services, **fields: Any) -> asyncio.Task[list[JobProgress]
 
 
 async def list_jobs(service: Services) -> list[Job]:
-    return list((await service.List(job_pb2.ListJobsRequest(), NO_CONTEXT)).jobs)
+    return list((await service.List(jobs_pb2.ListJobsRequest(), NO_CONTEXT)).jobs)
 
 
 async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
@@ -130,7 +130,7 @@ async def test_watchers_see_the_end_only_after_it_is_recorded() -> None:
     world.fail["write"] = [errors.NoLeader() for _ in range(10)]
     await world.direct(1, SUCCESS)
     assert not call.done()
-    assert (await list_jobs(service))[0].state == job_pb2.JOB_STATE_RUNNING
+    assert (await list_jobs(service))[0].state == jobs_pb2.JOB_STATE_RUNNING
     assert (await call)[-1].job.recovery.report.records == 7
     assert not world.fail["write"]
 
@@ -156,7 +156,7 @@ async def test_takeover_fences_the_old_attempt_and_publishes_once(published: boo
         world.publish()
         await world.direct(2, SUCCESS)
     [job] = await list_jobs(new)
-    assert (job.state, job.attempts, len(world.attempts)) == (job_pb2.JOB_STATE_SUCCEEDED, 2, 1 if published else 2)
+    assert (job.state, job.attempts, len(world.attempts)) == (jobs_pb2.JOB_STATE_SUCCEEDED, 2, 1 if published else 2)
 
 
 async def test_job_that_ends_each_coordinator_is_given_up() -> None:
@@ -195,8 +195,8 @@ async def test_error_says_whether_anything_was_changed(
     call = call_run(service, selection=selection)
     await world.direct(1, *items)
     if cancel:
-        ended = await service.Cancel(job_pb2.JobRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
-        assert ended.state == job_pb2.JOB_STATE_CANCELLED
+        ended = await service.Cancel(jobs_pb2.JobRequest(job_id=world.attempts[0][0].id), NO_CONTEXT)
+        assert ended.state == jobs_pb2.JOB_STATE_CANCELLED
     with raises_error(error):
         await call
     assert not world.hidden_names
@@ -230,7 +230,7 @@ async def test_published_database_is_a_success_whatever_the_process_says(end: Jo
     world.publish()
     world.fail["list_databases"] = [errors.NoLeader(), errors.NoLeader()]
     await world.direct(1, end)
-    assert (await call)[-1].job.state == job_pb2.JOB_STATE_SUCCEEDED
+    assert (await call)[-1].job.state == jobs_pb2.JOB_STATE_SUCCEEDED
     assert len(world.attempts) == 1
 
 
@@ -343,7 +343,7 @@ async def test_only_readers_see_values_of_records(may_read: bool) -> None:
     CALLER.set(Caller("other", frozenset({RIGHT_MONITOR, RIGHT_READ}), frozenset({"other"})))
     assert await list_jobs(service) == []
     with raises_error(reasons.unknown_job):
-        await service.Get(job_pb2.JobRequest(job_id=job.id), NO_CONTEXT)
+        await service.Get(jobs_pb2.JobRequest(job_id=job.id), NO_CONTEXT)
 
 
 async def test_upload_stays_if_its_job_cannot_be_recorded(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from dev.harness.archives import START_MS, make_change, publish_empty_snapshot, read_timeline, write_archive
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
-from quiesce.v1.change_pb2 import ChangeLogStatus
+from quiesce.v1.changes_pb2 import ChangeLogStatus
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.upkeep import copier
 from quiesce_coordinator.upkeep.copier import CHANGE_COPY_INTERVAL_MS, IDLE_COPY_INTERVAL_MS

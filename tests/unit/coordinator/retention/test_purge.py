@@ -15,7 +15,7 @@ from quiesce.errors import NotAllowed, QuiesceError
 from quiesce.text import DAY_MS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER
 from quiesce.v1.retention_pb2 import ApplyRetentionRequest, CollectGarbageRequest
-from quiesce.v1.snapshot_pb2 import DeleteSnapshotRequest, PinSnapshotRequest, UnpinSnapshotRequest
+from quiesce.v1.snapshots_pb2 import DeleteSnapshotRequest, PinSnapshotRequest, UnpinSnapshotRequest
 from quiesce_coordinator.api.snapshots import RetentionService
 from quiesce_core.repository import markers, open_repository
 from quiesce_core.repository.removal import list_active_pins, pin_snapshot

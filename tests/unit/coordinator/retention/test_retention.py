@@ -26,7 +26,7 @@ from quiesce.client.coordinator.policies import AsyncRetention
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import DAY_MS
-from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
+from quiesce.v1 import retention_pb2_grpc, snapshots_pb2_grpc
 from quiesce_coordinator.api.snapshots import RetentionService
 from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
 from quiesce_coordinator.policies.retention import RetentionCandidate, plan_retention
@@ -49,7 +49,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncReten
     server = MemoryServer()
     retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=coordinator.keeper), server.grpc)
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
-    snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
+    snapshots_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     async with AsyncCoordinator(server.address) as client:
         coordinator.snapshots = client.snapshots
         yield coordinator, client.retention

@@ -16,7 +16,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import InvalidRequest
-from quiesce.v1 import policy_pb2
+from quiesce.v1 import policies_pb2
 from quiesce_coordinator.policies.timetable import (
     CancelRun,
     RaiseAlarm,
@@ -111,9 +111,9 @@ HOURLY = Schedule("hourly", FixedInterval(HOUR), retry=RunRetry(attempts=2, firs
 
 def test_overlap_modes_skip_wait_and_cancel():
     for overlap, wanted in [
-        (policy_pb2.OVERLAP_SKIP, [SkipRuns(2 * HOUR, 2 * HOUR, "the previous run has not ended")]),
-        (policy_pb2.OVERLAP_WAIT, []),
-        (policy_pb2.OVERLAP_CANCEL, [CancelRun("the next run is due")]),
+        (policies_pb2.OVERLAP_SKIP, [SkipRuns(2 * HOUR, 2 * HOUR, "the previous run has not ended")]),
+        (policies_pb2.OVERLAP_WAIT, []),
+        (policies_pb2.OVERLAP_CANCEL, [CancelRun("the next run is due")]),
     ]:
         plan = Schedule("hourly", FixedInterval(HOUR), overlap=overlap)
         table, decisions = Timetable(0).tick(plan, HOUR)
@@ -121,11 +121,11 @@ def test_overlap_modes_skip_wait_and_cancel():
         table, decisions = table.tick(plan, 2 * HOUR)
         assert decisions == wanted
         table, decisions = table.end_run(plan, 2 * HOUR + MINUTE, succeeded=True)
-        assert decisions == ([] if overlap == policy_pb2.OVERLAP_SKIP else [StartRun(2 * HOUR)])
+        assert decisions == ([] if overlap == policies_pb2.OVERLAP_SKIP else [StartRun(2 * HOUR)])
 
 
 def test_only_latest_waiting_run_starts():
-    plan = Schedule("hourly", FixedInterval(HOUR), overlap=policy_pb2.OVERLAP_WAIT)
+    plan = Schedule("hourly", FixedInterval(HOUR), overlap=policies_pb2.OVERLAP_WAIT)
     table, _ = Timetable(0).tick(plan, HOUR)
     table, _ = table.tick(plan, 2 * HOUR)
     table, decisions = table.tick(plan, 3 * HOUR)
@@ -142,13 +142,13 @@ def test_missed_runs_run_once_or_are_skipped():
     assert decisions[0].last_ms == 99 * HOUR
     assert decisions[1] == StartRun(100 * HOUR)
     assert table.tick(HOURLY, now) == (table, [])
-    table, decisions = Timetable(0).tick(Schedule("hourly", FixedInterval(HOUR), missed=policy_pb2.MISSED_SKIP), now)
+    table, decisions = Timetable(0).tick(Schedule("hourly", FixedInterval(HOUR), missed=policies_pb2.MISSED_SKIP), now)
     assert [type(one) for one in decisions] == [SkipRuns, SkipRuns]
     assert table.tick(HOURLY, 101 * HOUR)[1] == [StartRun(101 * HOUR)]
 
 
 def test_slightly_late_run_is_not_missed():
-    plan = Schedule("hourly", FixedInterval(HOUR), missed=policy_pb2.MISSED_SKIP)
+    plan = Schedule("hourly", FixedInterval(HOUR), missed=policies_pb2.MISSED_SKIP)
     assert Timetable(0).tick(plan, HOUR + 4 * MINUTE)[1] == [StartRun(HOUR)]
 
 
@@ -176,7 +176,7 @@ def test_failed_run_is_retried_with_backoff_then_alarms():
 
 def test_alarm_is_raised_if_runs_are_due_before_retries():
     plan = Schedule(
-        "often", FixedInterval(MINUTE), overlap=policy_pb2.OVERLAP_WAIT, retry=RunRetry(attempts=3, first_ms=HOUR)
+        "often", FixedInterval(MINUTE), overlap=policies_pb2.OVERLAP_WAIT, retry=RunRetry(attempts=3, first_ms=HOUR)
     )
     table, alarms = Timetable(0), 0
     for minute in range(1, 10):
@@ -224,7 +224,7 @@ def test_retries_of_a_manual_run_are_manual_and_scheduled_runs_are_not() -> None
     table = Timetable(0).start_manual_run(5)[0].end_run(HOURLY, 6, failed=True)[0]
     table = table.tick(HOURLY, table.retry_at_ms)[0]
     assert (table.running, table.manual) == (True, True)
-    waiting = Schedule("hourly", HOURLY.timing, overlap=policy_pb2.OVERLAP_WAIT)
+    waiting = Schedule("hourly", HOURLY.timing, overlap=policies_pb2.OVERLAP_WAIT)
     table = table.tick(waiting, HOUR)[0].start_manual_run(HOUR + 1)[0].end_run(waiting, HOUR + 2, succeeded=True)[0]
     assert (table.running, table.manual) == (True, False)
 
@@ -233,8 +233,8 @@ def test_retries_of_a_manual_run_are_manual_and_scheduled_runs_are_not() -> None
 @given(st.data())
 def test_runs_never_overlap_and_every_due_time_is_decided(data):
     overlap, missed = (
-        data.draw(st.sampled_from(policy_pb2.Overlap.values()[1:])),
-        data.draw(st.sampled_from(policy_pb2.Missed.values()[1:])),
+        data.draw(st.sampled_from(policies_pb2.Overlap.values()[1:])),
+        data.draw(st.sampled_from(policies_pb2.Missed.values()[1:])),
     )
     plan = Schedule("p", FixedInterval(HOUR), overlap=overlap, missed=missed, retry=RunRetry(1, MINUTE))
     table, now, running, settled = Timetable(0), 0, False, set()
@@ -478,7 +478,7 @@ def make_scenario(zone: str, longest_ms: int, seed: int) -> Scenario:
 
 
 def simulate_reference(
-    due: list[int], life: Scenario, overlap: policy_pb2.Overlap.ValueType, missed: policy_pb2.Missed.ValueType
+    due: list[int], life: Scenario, overlap: policies_pb2.Overlap.ValueType, missed: policies_pb2.Missed.ValueType
 ) -> list[tuple[int, int]]:
     """Return (when, of which moment) each run begins, by what docs/guide/backups.md says and nothing else."""
     runs, end, waiting, cancelled = list[tuple[int, int]](), 0, 0, False
@@ -492,13 +492,13 @@ def simulate_reference(
         moment = list(together)[-1]
         while waiting and end <= seen:
             begin(end, waiting)
-        if missed == policy_pb2.MISSED_SKIP and seen - moment > 5 * MINUTE:
+        if missed == policies_pb2.MISSED_SKIP and seen - moment > 5 * MINUTE:
             continue
         if end <= seen:
             begin(seen, moment)
-        elif overlap != policy_pb2.OVERLAP_SKIP:
+        elif overlap != policies_pb2.OVERLAP_SKIP:
             waiting = moment
-            if overlap == policy_pb2.OVERLAP_CANCEL and not cancelled:
+            if overlap == policies_pb2.OVERLAP_CANCEL and not cancelled:
                 end, cancelled = min(end, life.looked_at(seen + life.cancel_ms)), True
     if waiting and end < unix_ms(LAST):
         begin(end, waiting)
@@ -545,11 +545,11 @@ LIVES = itertools.product(
 LIVES_TRIED = sample(LIVES, one_in=6)
 
 
-@pytest.mark.parametrize("missed", policy_pb2.Missed.values()[1:])
-@pytest.mark.parametrize("overlap", policy_pb2.Overlap.values()[1:])
+@pytest.mark.parametrize("missed", policies_pb2.Missed.values()[1:])
+@pytest.mark.parametrize("overlap", policies_pb2.Overlap.values()[1:])
 @pytest.mark.long
 def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
-    overlap: policy_pb2.Overlap.ValueType, missed: policy_pb2.Missed.ValueType
+    overlap: policies_pb2.Overlap.ValueType, missed: policies_pb2.Missed.ValueType
 ) -> None:
     for number, ((expression, longest_ms), zone) in enumerate(LIVES_TRIED):
         due, life = compute_reference_times(expression, zone), make_scenario(zone, longest_ms, seed=number)

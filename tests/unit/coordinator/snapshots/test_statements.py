@@ -14,7 +14,7 @@ from quiesce import reasons
 from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.history_pb2 import GetHistoryRequest
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository

@@ -13,8 +13,8 @@ from dev.harness.paths import ROOT
 from quiesce import reasons
 from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, InvalidSchemaChange, QuiesceError
 from quiesce.records import Byte, Document, decode_document, encode_document
-from quiesce.v1.database_pb2 import RecordCluster
-from quiesce.v1.record_pb2 import Record, RecordKind
+from quiesce.v1.databases_pb2 import RecordCluster
+from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_cli.terminal.main import run
 from quiesce_core._native import cut_records
 from quiesce_core.orientdb import (

@@ -15,8 +15,8 @@ from dev.harness.paths import EXAMPLES, ROOT
 from quiesce.records import LinkBag, encode_document
 from quiesce.records.decoding import decode_document
 from quiesce.records.types import RID, Document
-from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import KnownRecords
 from quiesce_core.orientdb import ExportOptions, ImportOptions, export_database, import_database
 from quiesce_core.orientdb.links import LinkTypeAnnotator, check_and_remap_links

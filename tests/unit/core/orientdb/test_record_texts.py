@@ -17,8 +17,8 @@ from dev.harness.paths import EXAMPLES
 from quiesce.errors import InvalidRequest
 from quiesce.records import encode_document
 from quiesce.records.types import MAX_POSITION
-from quiesce.v1.database_pb2 import Database, RecordCluster
-from quiesce.v1.record_pb2 import Record, RecordKind, ScanResponse
+from quiesce.v1.databases_pb2 import Database, RecordCluster
+from quiesce.v1.records_pb2 import Record, RecordKind, ScanResponse
 from quiesce_core._native import RecordTexts, cut_records, maybe_dated, maybe_untyped_links
 from quiesce_core.orientdb import ImportOptions, ImportReport, import_database
 from quiesce_core.orientdb.dates import parse_date_ms

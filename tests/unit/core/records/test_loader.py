@@ -12,7 +12,7 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import suppress_errors
-from quiesce.v1.record_pb2 import RecordKind
+from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.records import loader
 from quiesce_node.serving.pacing import ProposalPacer
 from tests.support.virtual_time import in_virtual_time

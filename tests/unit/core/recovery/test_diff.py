@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from quiesce.errors import UnknownClass
 from quiesce.records import RID, RawRecord, RecordKind
 from quiesce.sql.point_queries import PointView
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_core.recovery.diff import DatabaseDiff
 from quiesce_core.recovery.fields import compare_fields
 from tests.support.client.memory_point import MemoryPointDatabase

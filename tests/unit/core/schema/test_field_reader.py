@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec import UNSET, Raw
 
 from quiesce.errors import ConstraintViolated
-from quiesce.v1.database_pb2 import ClassDefinition, PropertyDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition, PropertyDefinition
 from quiesce_core.schema.bodies import decode_fully, make_field_reader
 from quiesce_core.schema.constraints import check_constraints, check_read_only_unchanged, compile_constraints
 

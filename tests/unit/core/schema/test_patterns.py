@@ -11,7 +11,7 @@ import pytest
 
 from quiesce.errors import InvalidSchemaChange
 from quiesce.limits import PATTERN_STEPS
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce_core.orientdb import ImportOptions, import_database
 from quiesce_core.schema.patterns import build_pattern, check_pattern_steps, compile_pattern, list_new_patterns
 from quiesce_core.server.shares import AdmissionController

@@ -19,8 +19,8 @@ from quiesce import reasons
 from quiesce.errors import InvalidDocument, UnfitValue
 from quiesce.records import RID, RawRecord, decode_document
 from quiesce.sql.rows import RecordRow
-from quiesce.v1 import record_pb2
-from quiesce.v1.database_pb2 import PreserveSection, RecordCluster, SchemaChange
+from quiesce.v1 import records_pb2
+from quiesce.v1.databases_pb2 import PreserveSection, RecordCluster, SchemaChange
 from quiesce_cli.web.record_json import row_to_json
 from quiesce_cli.web.requests import encode_json
 from quiesce_core._native import remove_invalid_keys, reserved_key_error
@@ -77,9 +77,9 @@ def store_invalid_keys() -> contextlib.AbstractContextManager[object]:
     return mock.patch("quiesce_node.state.writes.applier.validate_strictly_and_read_class", validate_and_read_class)
 
 
-def writes_of(body: bytes, position: int) -> list[record_pb2.Operation]:
+def writes_of(body: bytes, position: int) -> list[records_pb2.Operation]:
     """Return an operation for each way to store a document."""
-    by_class = record_pb2.Operation(create=record_pb2.Create(class_name="Item", kind=DOCUMENT, body=body))
+    by_class = records_pb2.Operation(create=records_pb2.Create(class_name="Item", kind=DOCUMENT, body=body))
     return [by_class, create_in(ITEMS, body), update(ITEMS, 0, body), fill(MERGED, (position, 1, body))]
 
 
@@ -171,11 +171,11 @@ def accepts(replica: Replica, body: bytes) -> bool:
     return not replica.write(create_in(CLASSLESS, body)).HasField("failure")
 
 
-def database_with(body: bytes, kind: record_pb2.RecordKind.ValueType = DOCUMENT) -> InProcessCluster:
+def database_with(body: bytes, kind: records_pb2.RecordKind.ValueType = DOCUMENT) -> InProcessCluster:
     cluster = InProcessCluster()
     clusters = [RecordCluster(id=0, name="internal"), RecordCluster(id=4, name="notes")]
     with store_invalid_keys():
-        add_database(cluster, "source", [record_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
+        add_database(cluster, "source", [records_pb2.Record(cluster=4, version=1, kind=kind, body=body)], clusters)
     return cluster
 
 

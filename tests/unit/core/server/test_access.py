@@ -35,15 +35,14 @@ from quiesce.v1.access_pb2 import (
     ROLE_PURGER,
     ROLE_READER,
     ROLE_WRITER,
-    LogInRequest,
-    SetPasswordRequest,
-    User,
 )
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AUDIT_CHAIN_CALLS
-from quiesce.v1.database_pb2 import DropDatabaseRequest, PublishDatabaseRequest
-from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.policy_pb2 import CreatePolicyRequest, PolicySpec, UpdatePolicyRequest
-from quiesce.v1.record_pb2 import CombineRequest, GetRequest, WriteRequest
+from quiesce.v1.databases_pb2 import DropDatabaseRequest, PublishDatabaseRequest
+from quiesce.v1.drill_job_pb2 import Assertion
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.policies_pb2 import CreatePolicyRequest, PolicySpec, UpdatePolicyRequest
+from quiesce.v1.records_pb2 import CombineRequest, GetRequest, WriteRequest
+from quiesce.v1.users_pb2 import LogInRequest, SetPasswordRequest, User
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import signed_tokens
 from quiesce_core.server.access import (

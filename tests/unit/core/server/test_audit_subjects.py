@@ -14,12 +14,13 @@ from google.protobuf.message import Message
 from dev.scripts.generate_docs import list_methods
 from quiesce import reasons
 from quiesce.errors import UnknownDatabase, suppress_errors
-from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER, CreateUserRequest, LogInRequest
+from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS
-from quiesce.v1.database_pb2 import AlterSchemaRequest, DropDatabaseRequest
-from quiesce.v1.orientdb_pb2 import ImportHeader
-from quiesce.v1.record_pb2 import ScanRequest
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.databases_pb2 import AlterSchemaRequest, DropDatabaseRequest
+from quiesce.v1.orientdb_files_pb2 import ImportHeader
+from quiesce.v1.records_pb2 import ScanRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.users_pb2 import CreateUserRequest, LogInRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import ALL_RIGHTS, CALLER, Authorizer, Caller, MethodAccess, authorize_stream_header
 from quiesce_core.server.audit_subjects import SECRET_FIELDS, describe_request

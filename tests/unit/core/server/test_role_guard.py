@@ -11,9 +11,9 @@ from google.protobuf.message import Message
 from dev.scripts.generate_docs import list_methods
 from quiesce import reasons
 from quiesce.errors import suppress_errors
-from quiesce.v1.access_pb2 import RevokeTokensRequest
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.retention_pb2 import CollectGarbageRequest
+from quiesce.v1.users_pb2 import RevokeTokensRequest
 from quiesce_core.server.role_guard import build_role_check
 
 USERS = {f"Users/{name}" for name in ("Create", "Update", "SetPassword", "Delete", "CreateToken", "RevokeTokens")}

@@ -11,7 +11,7 @@ from blake3 import blake3
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce.v1.database_pb2 import (
+from quiesce.v1.databases_pb2 import (
     DATABASE_STATE_IMPORTING,
     DATABASE_STATE_ONLINE,
     ClassDefinition,

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import QuiesceError, is_error
 from quiesce.limits import DEFINITION_BYTES
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce_core.snapshot import containers, pages
 from quiesce_core.snapshot.containers import MalformedObject, PackBuilder, parse_pack_index
 from quiesce_core.snapshot.manifest import decode_manifest, encode_manifest

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from quiesce.v1.record_pb2 import GetRequest
+from quiesce.v1.records_pb2 import GetRequest
 from quiesce_node.api.call_groups import (
     GROUPING_PERIOD_S,
     MAX_DELAY_S,

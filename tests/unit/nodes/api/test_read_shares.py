@@ -15,7 +15,7 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import reasons
-from quiesce.v1.record_pb2 import CombineRequest, GetRequest
+from quiesce.v1.records_pb2 import CombineRequest, GetRequest
 from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
 from quiesce_node.api import records, views
 from quiesce_node.store import StoreView, keys

@@ -12,7 +12,7 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, ReadTooLarge
 from quiesce.limits import LARGE_RESPONSES, MEBIBYTE, MESSAGE_BYTES, READ_RESPONSE_BYTES, RESPONSE_BYTES
-from quiesce.v1.record_pb2 import GetRequest, RecordId, ScanRequest
+from quiesce.v1.records_pb2 import GetRequest, RecordId, ScanRequest
 from quiesce_node.api import records
 from quiesce_node.api.views import AppliedIndexWaiter
 from quiesce_node.store import StoreView

@@ -20,13 +20,13 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, is_error
 from quiesce.limits import LOG_INS
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import access_pb2, change_pb2, snapshot_pb2  # noqa: F401 - they define the rights of their methods
-from quiesce.v1.access_pb2 import (
-    RIGHT_PUBLIC,
-    ROLE_ADMIN,
-    ROLE_BACKUP,
-    ROLE_PURGER,
-    ROLE_READER,
+from quiesce.v1 import access_pb2, change_pb2, snapshot_pb2, users_pb2  # noqa: F401 - they define the rights of their methods
+from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER, ROLE_READER
+from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
+from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
+from quiesce.v1.records_pb2 import OpenSessionRequest, WriteRequest
+from quiesce.v1.users_pb2 import (
     CreateTokenRequest,
     CreateUserRequest,
     ListUsersRequest,
@@ -37,10 +37,6 @@ from quiesce.v1.access_pb2 import (
     User,
     WhoAmIRequest,
 )
-from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
-from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
-from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
-from quiesce.v1.record_pb2 import OpenSessionRequest, WriteRequest
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import (
     ALL_RIGHTS,
@@ -248,7 +244,7 @@ def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
 
     async def try_method(method: Any, name: str) -> None:
         leader: Any = AccountsInMemory(admin, other)
-        before, request_type = leader.accounts, getattr(access_pb2, method.input_type.name)
+        before, request_type = leader.accounts, getattr(users_pb2, method.input_type.name)
         values = {"name": name, "user": wanted if method.name == "Update" else name, "password": "long enough"}
         values |= {"roles": wanted.roles, "databases": wanted.databases, "fields": {"paths": ["locked", *fields]}}
         request = request_type(**{key: values[key] for key in values if key in method.input_type.fields_by_name})
@@ -268,7 +264,7 @@ def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
                 assert list_permissions(account.user) <= list_permissions(admin), (method.name, name)
 
     async def try_all() -> None:
-        for method in access_pb2.DESCRIPTOR.services_by_name["Users"].methods:
+        for method in users_pb2.DESCRIPTOR.services_by_name["Users"].methods:
             if get_required_right(f"/quiesce.v1.Users/{method.name}") != RIGHT_PUBLIC:
                 for name in ("limited", "other", "new"):
                     await try_method(method, name)

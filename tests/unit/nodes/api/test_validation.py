@@ -8,8 +8,8 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, InvalidRequest
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import peer_pb2, record_pb2
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import peer_pb2, records_pb2
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.shares import AdmissionController
@@ -26,21 +26,21 @@ from quiesce_node.api.validation import (
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, create, new_class, new_index
 
-BLOB = record_pb2.RECORD_KIND_BLOB
+BLOB = records_pb2.RECORD_KIND_BLOB
 
 
 def create_blob(size=1, **more):
-    return record_pb2.Operation(create=record_pb2.Create(**{"cluster": 3, "kind": BLOB, "body": bytes(size), **more}))
+    return records_pb2.Operation(create=records_pb2.Create(**{"cluster": 3, "kind": BLOB, "body": bytes(size), **more}))
 
 
 def write(*operations, **more):
-    return record_pb2.WriteRequest(database="d", operations=operations, **more)
+    return records_pb2.WriteRequest(database="d", operations=operations, **more)
 
 
 def fill_blobs(*sizes):
     bodies = [b"x" * size for size in sizes]
-    return record_pb2.Operation(
-        fill=record_pb2.Fill(kind=BLOB, positions=range(len(bodies)), versions=[1] * len(bodies), bodies=bodies)
+    return records_pb2.Operation(
+        fill=records_pb2.Fill(kind=BLOB, positions=range(len(bodies)), versions=[1] * len(bodies), bodies=bodies)
     )
 
 
@@ -67,16 +67,16 @@ def test_write_within_limits_is_accepted():
         (write(*[create("A")] * (BATCH_OPERATIONS + 1)), BatchTooLarge),
         (write(create("A"), create("")), InvalidRequest),
         (write(), InvalidRequest),
-        (write(record_pb2.Operation()), InvalidRequest),
+        (write(records_pb2.Operation()), InvalidRequest),
         (write(create_blob(kind=0)), InvalidRequest),
-        (write(record_pb2.Operation(create=record_pb2.Create(kind=BLOB))), InvalidRequest),
+        (write(records_pb2.Operation(create=records_pb2.Create(kind=BLOB))), InvalidRequest),
         (write(create_blob(class_name="")), InvalidRequest),
         (write(create_blob(cluster=40_000)), InvalidRequest),
         (write(create_blob(position=1 << 63)), InvalidRequest),
-        (write(record_pb2.Operation(delete=record_pb2.Delete(cluster=40_000))), InvalidRequest),
+        (write(records_pb2.Operation(delete=records_pb2.Delete(cluster=40_000))), InvalidRequest),
         (write(create_blob(), session_id=5), InvalidRequest),
         (write(create_blob(), session_id=5, sequence=2, acknowledged_through=2), InvalidRequest),
-        (record_pb2.WriteRequest(operations=[create_blob()]), InvalidRequest),
+        (records_pb2.WriteRequest(operations=[create_blob()]), InvalidRequest),
     ],
 )
 def test_write_beyond_limits_is_refused(request_, error):
@@ -86,15 +86,15 @@ def test_write_beyond_limits_is_refused(request_, error):
 
 def test_reads_beyond_limits_are_refused():
     with pytest.raises(BatchTooLarge):
-        validate_get_request(record_pb2.GetRequest(database="d", ids=[record_pb2.RecordId()] * (GET_IDS + 1)))
+        validate_get_request(records_pb2.GetRequest(database="d", ids=[records_pb2.RecordId()] * (GET_IDS + 1)))
     with pytest.raises(BatchTooLarge):
-        validate_lookup_request(record_pb2.LookupRequest(database="d", index_name="i", keys=[b"[1]"] * (GET_IDS + 1)))
+        validate_lookup_request(records_pb2.LookupRequest(database="d", index_name="i", keys=[b"[1]"] * (GET_IDS + 1)))
     with pytest.raises(InvalidRequest, match="index"):
-        validate_lookup_request(record_pb2.LookupRequest(database="d"))
+        validate_lookup_request(records_pb2.LookupRequest(database="d"))
     with pytest.raises(InvalidRequest, match="must select"):
-        validate_scan_request(record_pb2.ScanRequest(database="d"))
+        validate_scan_request(records_pb2.ScanRequest(database="d"))
     with pytest.raises(InvalidRequest, match="database"):
-        validate_scan_request(record_pb2.ScanRequest(whole_database=True))
+        validate_scan_request(records_pb2.ScanRequest(whole_database=True))
 
 
 ITEMS = db.IndexField.BY_ITEM
@@ -235,10 +235,10 @@ def test_temporary_id_must_not_be_a_record_id() -> None:
     operation = create("A")
     operation.create.temporary_id = "#6:0"
     with pytest.raises(InvalidRequest, match="not a temporary id"):
-        validate_and_encode_write(record_pb2.WriteRequest(database="d", operations=[operation]))
+        validate_and_encode_write(records_pb2.WriteRequest(database="d", operations=[operation]))
 
 
 @pytest.mark.parametrize("kind", ["update", "put", "delete", "unlink"])
 def test_operation_counts_once_towards_the_limit_of_a_batch(kind: str) -> None:
-    operation = record_pb2.Operation(**{kind: {"cluster": 4}})
+    operation = records_pb2.Operation(**{kind: {"cluster": 4}})
     assert validate_and_encode_write(write(*[operation] * BATCH_OPERATIONS))

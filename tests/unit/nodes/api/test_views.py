@@ -11,7 +11,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, OutOfService, UnknownDatabase
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 from quiesce_node.api import views
 from quiesce_node.serving.gate import GateState, LeaseGranted
 from tests.support.errors import raises_error
@@ -36,10 +36,10 @@ async def end_view(holding: asyncio.Task[None]) -> None:
 async def test_all_reads_of_a_view_see_one_state(node: FakeRecordsNode) -> None:
     view, holding = await node.open_client_view()
     node.replica.apply_ok(write(create("Person", name="Bob")))
-    lookup = record_pb2.LookupRequest(database="people", index_name="Person.name", keys=[b'["Bob"]'], view=view)
+    lookup = records_pb2.LookupRequest(database="people", index_name="Person.name", keys=[b'["Bob"]'], view=view)
     entries = FakeCallContext()
     await node.service.ScanIndex(
-        record_pb2.ScanIndexRequest(database="people", index_name="Person.name", view=view), entries
+        records_pb2.ScanIndexRequest(database="people", index_name="Person.name", view=view), entries
     )
     assert len((await node.service.Lookup(lookup, FakeCallContext())).matches[0].records) == 0
     assert (
@@ -82,7 +82,7 @@ async def test_unused_view_expires(node: FakeRecordsNode) -> None:
         service = FakeRecordsNode(node.replica, threads, stall_s=0.02).service
         with raises_error(reasons.scan_stalled):
             await asyncio.wait_for(
-                service.OpenView(record_pb2.OpenViewRequest(database="people"), FakeCallContext()), 5
+                service.OpenView(records_pb2.OpenViewRequest(database="people"), FakeCallContext()), 5
             )
 
 
@@ -113,7 +113,7 @@ async def test_views_are_limited_like_scans(node: FakeRecordsNode) -> None:
 async def test_a_view_belongs_to_its_database(node: FakeRecordsNode) -> None:
     node.replica.apply_ok(new_database("other"))
     view, holding = await node.open_client_view()
-    request = record_pb2.GetRequest(database="other", ids=IDS, view=view)
+    request = records_pb2.GetRequest(database="other", ids=IDS, view=view)
     with raises_error(reasons.view_closed):
         await node.service.Get(request, FakeCallContext())
     await end_view(holding)
@@ -131,7 +131,7 @@ async def test_view_in_use_expires_at_time_limit(node: FakeRecordsNode, monkeypa
 
 
 async def test_client_that_does_not_read_response_gets_no_view(node: FakeRecordsNode) -> None:
-    request = record_pb2.OpenViewRequest(database="people")
+    request = records_pb2.OpenViewRequest(database="people")
     with raises_error(reasons.scan_stalled):
         await asyncio.wait_for(
             FakeRecordsNode(node.replica, node.threads, stall_s=0.02).service.OpenView(
@@ -143,5 +143,5 @@ async def test_client_that_does_not_read_response_gets_no_view(node: FakeRecords
 
 async def test_view_of_unknown_database_is_refused(node: FakeRecordsNode) -> None:
     with pytest.raises(UnknownDatabase):
-        await node.service.OpenView(record_pb2.OpenViewRequest(database="other"), FakeCallContext())
+        await node.service.OpenView(records_pb2.OpenViewRequest(database="other"), FakeCallContext())
     assert (node.gate.running_reads, len(node.calls.scans)) == (0, 0)

@@ -17,7 +17,7 @@ from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NotApplied, N
 from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce.v1.peer_pb2 import Outcome
-from quiesce.v1.record_pb2 import WriteRequest
+from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_node.api.writes import may_use_reserve
 from quiesce_node.config import parse_node_config

@@ -19,9 +19,9 @@ from quiesce.records.changes import (
     format_statement_id,
     parse_statement_id,
 )
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
-from quiesce.v1.record_pb2 import OpenSessionRequest
+from quiesce.v1.records_pb2 import OpenSessionRequest
 from quiesce_node.state import ReplicatedState, change_log, replicated_state
 from quiesce_node.store import SnapshotReader
 from quiesce_node.store.engine import CHANGES, Engine

@@ -11,7 +11,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import encode_page
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core._native import record_hash, segment_checksum

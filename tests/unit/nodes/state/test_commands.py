@@ -7,8 +7,8 @@ import pytest
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, Scope
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import peer_pb2, record_pb2
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import peer_pb2, records_pb2
 from quiesce_core.schema import changes
 from quiesce_node import levels
 from quiesce_node.api.validation import validate_alter_request
@@ -40,8 +40,8 @@ def replica(tmp_path: Path) -> Replica:
 
 def nested(message: bytes) -> peer_pb2.Command:
     """A write whose record has an unknown field."""
-    found = record_pb2.Create.FromString(message + UNKNOWN)
-    return write(record_pb2.Operation(create=found))
+    found = records_pb2.Create.FromString(message + UNKNOWN)
+    return write(records_pb2.Operation(create=found))
 
 
 def newer_commands() -> dict[str, peer_pb2.Command]:
@@ -101,7 +101,7 @@ def test_requests_with_unknown_fields_are_refused() -> None:
 
 
 def test_many_empty_elements_do_not_make_the_search_long() -> None:
-    request = record_pb2.WriteRequest.FromString(b"\x12\x00" * 100_000 + UNKNOWN + b"\x12\x03" + UNKNOWN)
+    request = records_pb2.WriteRequest.FromString(b"\x12\x00" * 100_000 + UNKNOWN + b"\x12\x03" + UNKNOWN)
     with pytest.raises(InvalidRequest, match="WriteRequest has an unknown field"):
         commands.encode_rejecting_unknown_fields(request)
 

@@ -11,8 +11,8 @@ import pytest
 
 from quiesce.limits import RECORD_BYTES
 from quiesce.records import RID, LinkBag, LinkList, LinkSet, create, create_edge, decode_document, delete, update
-from quiesce.v1.database_pb2 import IndexField, PropertyDefinition, SchemaChange
-from quiesce.v1.record_pb2 import Operation, Record, RecordId, Unlink, VertexKey
+from quiesce.v1.databases_pb2 import IndexField, PropertyDefinition, SchemaChange
+from quiesce.v1.records_pb2 import Operation, Record, RecordId, Unlink, VertexKey
 from quiesce_node.state import replicated_state
 from quiesce_node.state.writes import applier
 from tests.support.nodes.entries import (

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
-from quiesce.v1.database_pb2 import IndexField, PropertyDefinition
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Operation
+from quiesce.v1.databases_pb2 import IndexField, PropertyDefinition
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Operation
 from tests.support.nodes.entries import Replica, alter, new_class, new_database, new_index, write
 
 CLASSES = {4: "V", 5: "E", 6: "Checked", 7: "Both"}

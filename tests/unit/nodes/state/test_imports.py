@@ -8,9 +8,9 @@ from typing import Any
 import pytest
 
 from quiesce import reasons
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import peer_pb2, record_pb2
-from quiesce.v1.record_pb2 import RecordId
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import peer_pb2, records_pb2
+from quiesce.v1.records_pb2 import RecordId
 from quiesce_node.store.engine import PAGES
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
@@ -96,7 +96,7 @@ def test_refused_bulk_load_changes_nothing(replica: Replica) -> None:
     uneven = fill(PERSON, person(3, "Bob"))
     uneven.fill.versions.append(1)
 
-    def refused(*operations: record_pb2.Operation) -> Any:
+    def refused(*operations: records_pb2.Operation) -> Any:
         reason = replica.apply_refused(write(*operations))[0]
         assert dump_store(replica.state.store) == before
         return reason

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from quiesce.records import RID, LinkBag, LinkList, decode_document, encode_document
 from quiesce.records.changes import apply_link_change
-from quiesce.v1.change_pb2 import LinkChange
+from quiesce.v1.changes_pb2 import LinkChange
 from quiesce_core._native import change_links, keep_edge_fields
 from quiesce_node.store.keys import ENTRY_RID
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from quiesce.errors import QuiesceError
 from quiesce.limits import BATCH_OPERATIONS
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 from quiesce_node.api import validation
 from quiesce_node.state.writes import applier
 from tests.support.nodes.entries import (
@@ -47,13 +47,13 @@ ODD = [
 CLASSES = ["Item", "item", "Other", "Indexed", "Abstract", "Absent", 'Quo"te', "Back\\\\slash"]
 bodies = st.sampled_from(PLAIN * 4 + ODD)
 creates = st.builds(
-    lambda name, raw, kind, position: record_pb2.Create(class_name=name, body=raw, kind=kind, position=position),
+    lambda name, raw, kind, position: records_pb2.Create(class_name=name, body=raw, kind=kind, position=position),
     st.sampled_from(CLASSES[:1] * 9 + CLASSES),
     bodies,
     st.sampled_from([DOCUMENT] * 9 + [0, 2]),
     st.sampled_from([None] * 9 + [0, 1]),
-).map(lambda made: record_pb2.Operation(create=made))
-others = st.sampled_from([delete(6, 0), delete(6, 1, version=1), create_in(6, PLAIN[0]), record_pb2.Operation()])
+).map(lambda made: records_pb2.Operation(create=made))
+others = st.sampled_from([delete(6, 0), delete(6, 1, version=1), create_in(6, PLAIN[0]), records_pb2.Operation()])
 requests = st.lists(creates | creates | creates | others, max_size=5)
 
 
@@ -76,7 +76,7 @@ def pair(tmp_path_factory: pytest.TempPathFactory) -> tuple[Replica, Replica]:
 @example([[create("Item")] * 1_100])
 @example([[create("Item"), create("Other")], [create("Item"), delete(6, 0)]])
 def test_native_code_matches_reference(
-    pair: tuple[Replica, Replica], batches: list[list[record_pb2.Operation]]
+    pair: tuple[Replica, Replica], batches: list[list[records_pb2.Operation]]
 ) -> None:
     native, python = pair
     commands = [write(*operations) for operations in batches]
@@ -87,7 +87,7 @@ def test_native_code_matches_reference(
     assert dump_store(native.state.store, progress=True) == dump_store(python.state.store, progress=True)
 
 
-def run_validation(operations: list[record_pb2.Operation]) -> object:
+def run_validation(operations: list[records_pb2.Operation]) -> object:
     try:
         return validation.validate_and_encode_write(write(*operations).write)
     except QuiesceError as error:
@@ -95,7 +95,7 @@ def run_validation(operations: list[record_pb2.Operation]) -> object:
 
 
 @given(requests)
-def test_native_validation_matches_reference(operations: list[record_pb2.Operation]) -> None:
+def test_native_validation_matches_reference(operations: list[records_pb2.Operation]) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(validation, "created_sizes", lambda _: None)
         expected = run_validation(operations)
@@ -104,7 +104,7 @@ def test_native_validation_matches_reference(operations: list[record_pb2.Operati
 
 @pytest.mark.parametrize("kind", ["update", "delete", "put"])
 def test_operation_with_several_bodies_counts_once(kind: str) -> None:
-    operation = record_pb2.Operation(**{kind: {"cluster": 6}})
+    operation = records_pb2.Operation(**{kind: {"cluster": 6}})
     assert isinstance(run_validation([operation] * BATCH_OPERATIONS), bytes)
 
 
@@ -121,5 +121,5 @@ def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.
     # They fill the rest of one page, and a part of the next one.
     [outcome] = replica.apply_ok(write(*[create("Item", n=number) for number in range(2_000)]))
     assert any(native_results)
-    assert outcome.write.written[-1] == record_pb2.Record(cluster=6, position=2_000, version=1, kind=DOCUMENT)
+    assert outcome.write.written[-1] == records_pb2.Record(cluster=6, position=2_000, version=1, kind=DOCUMENT)
     assert replica.read_bodies(6)[1:] == [body("Item", n=number) for number in range(2_000)]

@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
 from tests.support.nodes import checksums

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 
 from quiesce.indexing import build_index_entries
-from quiesce.v1.database_pb2 import SchemaChange
+from quiesce.v1.databases_pb2 import SchemaChange
 from quiesce_core.schema import write_budget
 from quiesce_node.state import databases, recovery
 from tests.robustness.costs.cases import Case

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 from quiesce_node.state import sessions
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META
@@ -37,7 +37,7 @@ def replica(tmp_path: Path) -> Replica:
 
 
 def open_session(replica: Replica, time_ms: int = 0) -> int:
-    [outcome] = replica.apply_ok(command(time_ms, open_session=record_pb2.OpenSessionRequest(client="test")))
+    [outcome] = replica.apply_ok(command(time_ms, open_session=records_pb2.OpenSessionRequest(client="test")))
     return outcome.open_session.session_id
 
 
@@ -126,12 +126,12 @@ def test_the_digest_of_a_request_never_changes() -> None:
         update(6, 2**63 - 1, b"{}", version=0),
         delete(6, 1, version=3),
         fill(8, (1, 1, b"{}"), (300, 2, b"[]")),
-        record_pb2.Operation(expect=record_pb2.Expect(record=record_pb2.ExpectRecord(cluster=6, version=0))),
-        record_pb2.Operation(
-            expect=record_pb2.Expect(free_key=record_pb2.ExpectFreeKey(index_name="Person.name", key=b'["Ada"]'))
+        records_pb2.Operation(expect=records_pb2.Expect(record=records_pb2.ExpectRecord(cluster=6, version=0))),
+        records_pb2.Operation(
+            expect=records_pb2.Expect(free_key=records_pb2.ExpectFreeKey(index_name="Person.name", key=b'["Ada"]'))
         ),
     ]
-    request = record_pb2.WriteRequest(
+    request = records_pb2.WriteRequest(
         database="people", operations=operations, session_id=1 << 40, sequence=300, acknowledged_through=299
     )
     assert (
@@ -189,7 +189,7 @@ def test_sessions_expire_in_log_time(replica: Replica) -> None:
 
 
 def test_sessions_of_one_entry_differ(replica: Replica) -> None:
-    request = command(open_session=record_pb2.OpenSessionRequest())
+    request = command(open_session=records_pb2.OpenSessionRequest())
     outcomes = replica.apply_ok(request, request, request)
     assert len({outcome.open_session.session_id for outcome in outcomes}) == 3
 

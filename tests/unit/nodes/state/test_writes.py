@@ -10,9 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.records import RID, expect, expect_free_key
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1 import record_pb2
-from quiesce.v1.record_pb2 import LookupResponse
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import LookupResponse
 from quiesce_node.store import keys
 from quiesce_node.store.engine import RECORDS
 from tests.support.nodes.entries import (
@@ -66,7 +66,7 @@ def test_body_is_kept_byte_by_byte(people: Replica) -> None:
     assert people.read_bodies(PERSON) == [raw]
 
 
-def create_with_id(temporary_id: str, **fields: Any) -> record_pb2.Operation:
+def create_with_id(temporary_id: str, **fields: Any) -> records_pb2.Operation:
     operation = create("Person", **fields)
     operation.create.temporary_id = temporary_id
     return operation
@@ -75,7 +75,7 @@ def create_with_id(temporary_id: str, **fields: Any) -> record_pb2.Operation:
 def test_temporary_ids_are_replaced_in_all_documents_of_a_write(people: Replica) -> None:
     people.write(create("Person", name="Ada"))
     texts = ['"#6:-2', "see #6:-2", "#6:-22", "#-1:-1"]
-    blob = record_pb2.Operation(create=record_pb2.Create(cluster=3, kind=BLOB, body=b'"#6:-2"'))
+    blob = records_pb2.Operation(create=records_pb2.Create(cluster=3, kind=BLOB, body=b'"#6:-2"'))
     people.write(
         update(6, 0, body("Person", name="Ada", friends=["#6:-2", "#-1:-3"], texts=texts), 1),
         create("Person", name="Bob"),
@@ -422,7 +422,7 @@ OPERATIONS = st.one_of(
 )
 
 
-def operation(kind: str, *what: Any) -> record_pb2.Operation:
+def operation(kind: str, *what: Any) -> records_pb2.Operation:
     if kind == "create":
         return create(what[0], name=what[1])
     if kind == "free":
@@ -517,7 +517,7 @@ def test_free_key_precondition_uses_state_before_batch(replica: Replica) -> None
 
 def test_invalid_preconditions_are_refused(replica: Replica) -> None:
     replica.apply_ok(alter(new_class("Fish"), new_index("Fish", "name", kind="NOTUNIQUE")))
-    empty = record_pb2.Operation(expect=record_pb2.Expect())
+    empty = records_pb2.Operation(expect=records_pb2.Expect())
     for operation_, reason in (
         (expect_free_key("Fish.name", ["a"]), "INVALID_REQUEST"),
         (expect_free_key("none", ["a"]), "UNKNOWN_INDEX"),

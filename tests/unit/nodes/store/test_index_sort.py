@@ -11,7 +11,7 @@ import pytest
 
 from quiesce.errors import DiskFailed, DuplicateKey
 from quiesce.indexing import encode_key, plan_index
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField
 from quiesce_core._native import merge_segments
 from quiesce_node.store import index_sort
 from quiesce_node.store.index_sort import IndexSorter

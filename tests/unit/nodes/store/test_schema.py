@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import peer_pb2 as peer
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA

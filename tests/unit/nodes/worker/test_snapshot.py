@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from dev.harness.reference_segments import PAGE_POSITIONS
 from quiesce import reasons
 from quiesce.errors import DamagedStore, RepositoryFull, UnknownDatabase
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_cli.terminal.main import run
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository

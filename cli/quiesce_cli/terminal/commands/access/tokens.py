@@ -9,7 +9,7 @@ from quiesce.client import Client
 from quiesce.errors import NotAllowed
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_time
-from quiesce.v1.access_pb2 import TokenInfo, User
+from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.options import DURATION, MutatingCommand, cluster_option

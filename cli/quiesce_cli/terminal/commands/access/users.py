@@ -13,7 +13,8 @@ from quiesce.contexts import ClusterContext, find_context_by_address, read_conte
 from quiesce.errors import NotAuthenticated, suppress_errors
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_time
-from quiesce.v1.access_pb2 import Role, TokenInfo, User
+from quiesce.v1.access_pb2 import Role
+from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.json_forms import to_json
 from quiesce_cli.terminal.clients import connect_cluster

@@ -14,8 +14,8 @@ from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import Unavailable
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
-from quiesce.v1.backup_pb2 import BackupCandidate
-from quiesce.v1.job_pb2 import Job, JobProgress, JobState
+from quiesce.v1.backups_pb2 import BackupCandidate
+from quiesce.v1.jobs_pb2 import Job, JobProgress, JobState
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.recover import follow_recovery, format_recovery

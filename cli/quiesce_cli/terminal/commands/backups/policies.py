@@ -25,8 +25,8 @@ from quiesce.text import (
     format_time,
     parse_duration_ms,
 )
-from quiesce.v1 import policy_pb2
-from quiesce.v1.policy_pb2 import Policy, RetentionRules
+from quiesce.v1 import policies_pb2
+from quiesce.v1.policies_pb2 import Policy, RetentionRules
 from quiesce_cli.schedule_text import format_schedule
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.backup import follow_backup
@@ -327,7 +327,7 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
     output.print_result(policy, _format_policy(policy, next_runs), next_runs=next_runs)
 
 
-def _format_policy(policy: Policy, next_runs: Sequence[policy_pb2.NextRun]) -> str:
+def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) -> str:
     spec, zone = policy.spec, _get_zone(policy)
     properties = {
         "Policy": f"{spec.name}, {format_policy_state(policy)}",
@@ -464,7 +464,7 @@ def format_policy_state(policy: Policy) -> str:
     return ", ".join(label for label in labels if label) or "waiting"
 
 
-def format_copy_status(copies: policy_pb2.PolicyCopies) -> str:
+def format_copy_status(copies: policies_pb2.PolicyCopies) -> str:
     """Return the state of the copies in one repository."""
     if copies.failures:
         return f"{copies.repository}, {copies.failures} failed: {copies.last_error}"

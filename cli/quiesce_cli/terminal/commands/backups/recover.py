@@ -16,8 +16,9 @@ from quiesce.records.changes import format_statement_ids
 from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
 from quiesce.text import format_amount, format_time
-from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
-from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
+from quiesce.v1.jobs_pb2 import JOB_STATE_RUNNING, Job, JobProgress
+from quiesce.v1.recoveries_pb2 import UploadResponse
+from quiesce.v1.recovery_job_pb2 import PlannedRecord, RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_cli.json_forms import format_enum, to_json
 from quiesce_cli.terminal.clients import create_coordinator, wait_for_coordinator

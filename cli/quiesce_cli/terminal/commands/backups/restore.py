@@ -32,7 +32,7 @@ from quiesce.errors import (
 )
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_duration, format_protection
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_PRIMARY
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY
 from quiesce.v1.node_pb2 import (
     SERVING_STATE_AWAITING_RESTORE,
     NodeStatus,
@@ -42,7 +42,7 @@ from quiesce.v1.node_pb2 import (
     RestoreProgress,
 )
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from quiesce.v1.snapshot_pb2 import SnapshotDetails
+from quiesce.v1.snapshots_pb2 import SnapshotDetails
 from quiesce_cli.terminal.clients import DaemonStartWait, connect_cluster, connect_coordinator
 from quiesce_cli.terminal.completion import complete_snapshots
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_snapshot_protection, show_restore_progress

@@ -19,7 +19,7 @@ from quiesce.text import (
     format_time,
 )
 from quiesce.v1.retention_pb2 import ApplyRetentionResponse, RetentionDecision
-from quiesce.v1.snapshot_pb2 import OtherSnapshots, SnapshotSummary
+from quiesce.v1.snapshots_pb2 import OtherSnapshots, SnapshotSummary
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.diff import run_diff
 from quiesce_cli.terminal.commands.backups.snapshot_save import save_snapshot_command

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from quiesce.rpc.conversion import stream_protos, to_datetime
-from quiesce.v1.job_pb2 import Job, JobProgress
+from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator, wait_for_coordinator
 from quiesce_cli.terminal.commands.backups.history import PAST_TIME
 from quiesce_cli.terminal.commands.backups.recover import confirm_and_run, follow_recovery

@@ -9,7 +9,7 @@ import click
 
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_amount, format_exact_time
-from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.standby_pb2 import PromoteResponse
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.options import DURATION, MutatingCommand, add_yes_option, coordinator_option

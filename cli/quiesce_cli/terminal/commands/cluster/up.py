@@ -30,8 +30,9 @@ from quiesce.contexts import LOCAL, ClusterContext, find_context_by_address, rea
 from quiesce.errors import InvalidConfiguration, QuiesceError, is_error
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_amount
-from quiesce.v1.access_pb2 import ROLE_ADMIN, User
+from quiesce.v1.access_pb2 import ROLE_ADMIN
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
+from quiesce.v1.users_pb2 import User
 from quiesce_cli.context_file import write_contexts
 from quiesce_cli.terminal.child_command import QUIESCE_COMMAND
 from quiesce_cli.terminal.formatting import get_os_user_name

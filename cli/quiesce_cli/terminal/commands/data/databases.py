@@ -6,7 +6,7 @@ import click
 
 from quiesce import reasons
 from quiesce.text import format_amount
-from quiesce.v1.database_pb2 import Database, DatabaseState, SchemaChange
+from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.data.orientdb import diff_export_files

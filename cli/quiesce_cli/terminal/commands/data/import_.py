@@ -25,7 +25,7 @@ from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.client.loop_thread import run_coroutine
 from quiesce.errors import DeadlineExceeded, FileUnusable, InvalidRequest, QuiesceError, Unavailable
 from quiesce.text import format_amount
-from quiesce.v1.orientdb_pb2 import ImportSettings
+from quiesce.v1.orientdb_files_pb2 import ImportSettings
 from quiesce_cli.terminal.completion import complete_databases
 from quiesce_cli.terminal.options import (
     LONG_TIMEOUT_S,

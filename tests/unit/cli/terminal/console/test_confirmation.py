@@ -10,7 +10,7 @@ import pytest
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind
 from quiesce.sql.parsing.parser import Statement, parse_statement
-from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, IndexDefinition, PropertyDefinition, RecordCluster
 from quiesce_cli.terminal.console import interpreter
 from quiesce_cli.terminal.console.confirmation import describe_statement_loss
 from quiesce_cli.terminal.console.session import ConsoleSession

@@ -18,7 +18,7 @@ from quiesce.records import RID, Document, Float, LinkBag, Long
 from quiesce.sql.parsing.console_statements import Connect, CreateDatabase, DatabaseAddress, DropDatabase
 from quiesce.sql.parsing.parser import ScriptStatement, parse_statement, split_script
 from quiesce.sql.rows import ComputedRow, RecordRow
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.terminal.console import session as sessions
 from quiesce_cli.terminal.console.confirmation import is_destructive
 from quiesce_cli.terminal.console.display import (
