@@ -166,12 +166,12 @@ REQUEST_BYTES = MEBIBYTE // 4
 # Methods whose requests carry data.
 REQUEST_BYTES_BY_METHOD = {
     "/quiesce.v1.Records/Write": MESSAGE_BYTES,
-    "/quiesce.v1.Changes/ApplyChanges": MESSAGE_BYTES,
+    "/quiesce.internal.v1.ChangeLog/ApplyChanges": MESSAGE_BYTES,
     "/quiesce.v1.Records/Lookup": 4 * MEBIBYTE,
     "/quiesce.v1.Records/ReadRanges": MEBIBYTE,
     "/quiesce.v1.Databases/AlterSchema": DEFINITION_BYTES + MEBIBYTE,
-    "/quiesce.v1.Databases/SetKeyOwners": DEFINITION_BYTES,
-    "/quiesce.v1.Databases/PublishRecovered": DEFINITION_BYTES,
+    "/quiesce.internal.v1.DatabaseRecovery/SetKeyOwners": DEFINITION_BYTES,
+    "/quiesce.internal.v1.DatabaseRecovery/PublishRecovered": DEFINITION_BYTES,
     "/quiesce.v1.OrientDbFiles/Import": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Recoveries/Upload": WINDOW_BYTES + MEBIBYTE,
     "/quiesce.v1.Query/Select": MEBIBYTE,

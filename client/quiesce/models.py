@@ -19,7 +19,6 @@ from quiesce.v1 import changes_pb2
 from quiesce.v1 import drill_job_pb2
 from quiesce.v1 import history_pb2
 from quiesce.v1 import jobs_pb2
-from quiesce.v1 import latency_pb2
 from quiesce.v1 import node_pb2
 from quiesce.v1 import orientdb_files_pb2
 from quiesce.v1 import policies_pb2
@@ -217,7 +216,7 @@ class ChangeLogStatus(Model[changes_pb2.ChangeLogStatus], message=changes_pb2.Ch
         last: ``str | None``. The position of the newest change, even if it is trimmed. `enabled_at` if there was none.
         bytes: ``int``. The size of the changes before compression.
         limit_bytes: ``int``. Above this size the leader trims the oldest changes, even if they are not archived.
-        archived: ``str | None``. The last position of ReportArchived. Not set: none was reported.
+        archived: ``str | None``. All archives contain the changes up to this position. Not set: none was reported.
         time: ``datetime | None``. The time that the log has reached, as in `Change.time`.
     """
 
@@ -247,7 +246,7 @@ class CheckpointPosition(Model[node_pb2.CheckpointPosition], message=node_pb2.Ch
     epoch: int
 
 
-class ClientImpact(Model[latency_pb2.ClientImpact], message=latency_pb2.ClientImpact):
+class ClientImpact(Model[backup_job_pb2.ClientImpact], message=backup_job_pb2.ClientImpact):
     """The effect of a backup on client calls.
 
     Attributes:
@@ -262,7 +261,7 @@ class ClientImpact(Model[latency_pb2.ClientImpact], message=latency_pb2.ClientIm
     timeline: list[LatencyPoint]
 
 
-class ClientWait(Model[latency_pb2.ClientWait], message=latency_pb2.ClientWait):
+class ClientWait(Model[backup_job_pb2.ClientWait], message=backup_job_pb2.ClientWait):
     """The model of the message ClientWait.
 
     Attributes:
@@ -692,7 +691,7 @@ class KitReceipts(Model[snapshots_pb2.KitReceipts], message=snapshots_pb2.KitRec
     receipts: list[KitReceiptStatus]
 
 
-class LatencyPoint(Model[latency_pb2.LatencyPoint], message=latency_pb2.LatencyPoint):
+class LatencyPoint(Model[backup_job_pb2.LatencyPoint], message=backup_job_pb2.LatencyPoint):
     """The highest p99 latency of a second, since the previous point. 0: there were no calls.
 
     Attributes:
@@ -1482,7 +1481,7 @@ class RepositoryWait(Model[node_pb2.RepositoryWait], message=node_pb2.Repository
     is_overdue: bool
 
 
-class RequestRate(Model[latency_pb2.RequestRate], message=latency_pb2.RequestRate):
+class RequestRate(Model[node_pb2.RequestRate], message=node_pb2.RequestRate):
     """The requests that clients have sent to the service Records of one node, in each complete second, the oldest
     second first. Both lists have the same length. They are shorter than requested if the node has started since then.
     Each part of a combined call is one request. Refused requests and the coordinators' own requests do not count.
@@ -1567,7 +1566,7 @@ class RestoreExclusions(Model[node_pb2.RestoreExclusions], message=node_pb2.Rest
 
 
 class RestoreNodeRequest(Model[node_pb2.RestoreNodeRequest], message=node_pb2.RestoreNodeRequest):
-    """The model of the message RestoreNodeRequest.
+    """What a coordinator asks one node to restore. The node reports it afterwards, in `NodeStatus.restored_by`.
 
     Attributes:
         repository: ``str``.

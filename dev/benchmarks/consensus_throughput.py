@@ -21,8 +21,8 @@ from pathlib import Path
 from typing import Any
 
 from quiesce.addresses import to_internal_address
+from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Outcome
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, LogEntry, Outcome
 from quiesce_node.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
 from quiesce_node.raft.transport import PeerServer
 

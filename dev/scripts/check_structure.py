@@ -18,7 +18,12 @@ from pathlib import Path
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, PACKAGE_FOLDERS, ROOT
 
-GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/quiesce/models.py")
+GENERATED = (
+    "client/quiesce/v1/",
+    "client/quiesce/internal/",
+    "client/quiesce/rpc/methods_pb2.py",
+    "client/quiesce/models.py",
+)
 TEST_NAME_LENGTH = 80
 CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {

@@ -1,13 +1,10 @@
 """Writes docs/errors.md, docs/rights.md, and the values in docs/limits.md. With --check, only compares them."""
 
-import importlib
-import pkgutil
 import sys
 from pathlib import Path
 
-import quiesce.rpc  # first, because it and `access` import each other
-import quiesce.v1
 from dev.harness.paths import ROOT
+from dev.harness.protocol import PUBLIC_PACKAGE, list_methods
 from dev.scripts.conditions_page import render_conditions
 from dev.scripts.limit_pages import render_internal_limits, render_limits
 from dev.scripts.references import render_references
@@ -63,7 +60,8 @@ What each role may do, and the right that each method needs. `access.proto` desc
 [Security](guide/security.md).
 
 Daemons present their certificates, and have all rights. Every user has the right `connect`. Methods with
-the right `public` need no token.
+the right `public` need no token. The methods of the package `quiesce.internal.v1` are not listed here: they all
+need the right `coordinate`, which no role has.
 
 ## Rights of the roles
 
@@ -107,16 +105,6 @@ def render_errors() -> str:
     return ERRORS_PAGE.format(codes=codes, errors="\n".join(map(format_error_row, list_error_kinds())))
 
 
-def list_methods() -> list[str]:
-    """Return the full names of all methods in proto/."""
-    methods = []
-    for module in pkgutil.iter_modules(quiesce.v1.__path__):
-        if module.name.endswith("_pb2"):
-            services = importlib.import_module(f"quiesce.v1.{module.name}").DESCRIPTOR.services_by_name.values()
-            methods += [f"/{service.full_name}/{method.name}" for service in services for method in service.methods]
-    return sorted(methods)
-
-
 def render_rights() -> str:
     names = {role: Role.Name(role).removeprefix("ROLE_").lower() for role in ROLE_RIGHTS}
     rights = [right for right in Right.values() if right > RIGHT_CONNECT]
@@ -125,12 +113,12 @@ def render_rights() -> str:
         for role, role_rights in ROLE_RIGHTS.items()
     ]
     method_rows = []
-    for method in list_methods():
+    for method in list_methods(PUBLIC_PACKAGE):
         required_right = get_required_right(method)
         needed = [required_right, *FURTHER_RIGHTS.get(method, ())]
         roles = ", ".join(names[role] for role, role_rights in ROLE_RIGHTS.items() if role_rights.issuperset(needed))
         right_names = " and ".join(map(format_right, needed))
-        callers = {RIGHT_PUBLIC: "everybody", RIGHT_CONNECT: "all"}.get(required_right, roles or "daemons only")
+        callers = {RIGHT_PUBLIC: "everybody", RIGHT_CONNECT: "all"}.get(required_right, roles)
         method_rows.append(f"| `{method.removeprefix('/quiesce.v1.')}` | {right_names} | {callers} |")
     return RIGHTS_PAGE.format(
         rights=" | ".join(map(format_right, rights)),

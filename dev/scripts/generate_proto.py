@@ -1,42 +1,50 @@
-"""Generates quiesce/v1, the table of methods and the models from proto/. With --check, only compares them."""
+"""Generates the protobuf modules, the tables of methods and the models from proto/. With --check, only compares them."""
 
 import filecmp
+import shutil
 import subprocess
 import sys
 import tempfile
 from pathlib import Path
 
-from google.protobuf.descriptor_pb2 import FileDescriptorSet
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
 
 from dev.harness.paths import ROOT
+from dev.harness.protocol import INTERNAL_PACKAGE, PROTO_ROOT, PROTOS, PUBLIC_PACKAGE
 from dev.scripts.generate_models import format_models
 
-PROTOS = sorted((ROOT / "proto" / "quiesce" / "v1").glob("*.proto"))
-METHODS = "quiesce/rpc/methods_pb2.py"
+METHOD_TABLES = {PUBLIC_PACKAGE: "quiesce/rpc/methods_pb2.py", INTERNAL_PACKAGE: "quiesce/internal/methods_pb2.py"}
 MODELS = "quiesce/models.py"
 
 
-def format_methods(descriptors: FileDescriptorSet) -> str:
-    """Return a module with a class for each service, and an RpcMethod for each of its methods."""
-    modules = {file.name: f"{Path(file.name).stem}_pb2" for file in descriptors.file}
-    classes = {
-        f".{file.package}.{message.name}": f"{modules[file.name]}.{message.name}"
-        for file in descriptors.file
-        for message in file.message_type
+def format_methods(descriptors: FileDescriptorSet, package: str) -> str:
+    """Return a module with a class for each service of a package, and an RpcMethod for each of its methods."""
+    file_by_type = {
+        f".{file.package}.{message.name}": file for file in descriptors.file for message in file.message_type
     }
-    services, imported = "", set()
+    imports = set()
+
+    def add_import(file: FileDescriptorProto) -> str:
+        module = f"{Path(file.name).stem}_pb2"
+        imports.add(f"from {file.package} import {module}\n")
+        return module
+
+    def format_class(type_name: str) -> str:
+        return f"{add_import(file_by_type[type_name])}.{type_name.rpartition('.')[2]}"
+
+    services = ""
     for file in descriptors.file:
+        if file.package != package:
+            continue
         for service in file.service:
+            add_import(file)
             services += f"\n\nclass {service.name}:\n"
             for method in service.method:
-                request, response = classes[method.input_type], classes[method.output_type]
-                services += f'    {method.name} = RpcMethod("{service.name}.{method.name}", {request}, {response})\n'
-                imported |= {modules[file.name], request.partition(".")[0], response.partition(".")[0]}
+                classes = f"{format_class(method.input_type)}, {format_class(method.output_type)}"
+                services += f'    {method.name} = RpcMethod("{package}.{service.name}.{method.name}", {classes})\n'
     return (
-        '"""The methods of all services, generated from proto/. Do not edit."""\n\n'
-        "from quiesce.rpc.method import RpcMethod\n"
-        + "".join(f"from quiesce.v1 import {module}\n" for module in sorted(imported))
-        + services
+        f'"""The methods of the package {package}, generated from proto/. Do not edit."""\n\n'
+        "from quiesce.rpc.method import RpcMethod\n" + "".join(sorted(imports)) + services
     )
 
 
@@ -44,7 +52,7 @@ def generate(destination: Path) -> None:
     descriptors_path = destination / "descriptors.binpb"
     subprocess.run(
         [
-            sys.executable, "-m", "grpc_tools.protoc", f"-I{ROOT / 'proto'}",
+            sys.executable, "-m", "grpc_tools.protoc", f"-I{PROTO_ROOT}",
             f"--python_out={destination}", f"--grpc_python_out={destination}",
             f"--mypy_out=quiet:{destination}", f"--mypy_grpc_out=quiet:{destination}",
             f"--descriptor_set_out={descriptors_path}", "--include_imports", "--include_source_info", *map(str, PROTOS),
@@ -54,24 +62,30 @@ def generate(destination: Path) -> None:
     )  # fmt: skip
     descriptors = FileDescriptorSet.FromString(descriptors_path.read_bytes())
     descriptors_path.unlink()
-    (destination / METHODS).parent.mkdir(exist_ok=True)
-    (destination / METHODS).write_text(format_methods(descriptors))
     (destination / MODELS).write_text(format_models(descriptors))
-    (destination / "quiesce" / "v1" / "__init__.py").write_text(
-        '"""Messages and services of the package quiesce.v1, generated from proto/."""\n'
-    )
+    for package, table in METHOD_TABLES.items():
+        (destination / table).parent.mkdir(exist_ok=True)
+        (destination / table).write_text(format_methods(descriptors, package))
+        destination.joinpath(*package.split("."), "__init__.py").write_text(
+            f'"""Messages and services of the package {package}, generated from proto/."""\n'
+        )
 
 
 def main() -> int:
-    if sys.argv[1:] != ["--check"]:
-        generate(ROOT / "client")
-        return 0
+    client = ROOT / "client"
     with tempfile.TemporaryDirectory() as directory:
         generate(Path(directory))
-        names = sorted(str(path.relative_to(directory)) for path in Path(directory).rglob("*.py*"))
-        _, different, missing = filecmp.cmpfiles(directory, ROOT / "client", names, shallow=False)
-    if different or missing:
-        print(f"Generated files are stale: {', '.join(different + missing)}; run `make generate`", file=sys.stderr)
+        names = {str(path.relative_to(directory)) for path in Path(directory).rglob("*.py*")}
+        # The modules of a renamed or deleted proto file.
+        obsolete = {str(path.relative_to(client)) for path in client.glob("quiesce/**/v1/*.py*")} - names
+        if sys.argv[1:] != ["--check"]:
+            shutil.copytree(Path(directory) / "quiesce", client / "quiesce", dirs_exist_ok=True)
+            for name in obsolete:
+                (client / name).unlink()
+            return 0
+        _, different, missing = filecmp.cmpfiles(directory, client, names, shallow=False)
+    if stale := sorted([*different, *missing, *obsolete]):
+        print(f"Generated files are stale: {', '.join(stale)}; run `make generate`", file=sys.stderr)
         return 1
     return 0
 

@@ -69,7 +69,7 @@ def render_internal_limits() -> str:
     return PAGE.format(
         shared=render_table(inspect.getsource(limits), list_numbers(limits)),
         methods="\n".join(
-            f"| `{method.removeprefix('/quiesce.v1.')}` | {format_limit('BYTES', limit)} |"
+            f"| `{method.rpartition('.')[2]}` | {format_limit('BYTES', limit)} |"
             for method, limit in limits.REQUEST_BYTES_BY_METHOD.items()
         ),
         consensus=render_table(inspect.getsource(ConsensusOptions), list_numbers(ConsensusOptions())),

@@ -21,7 +21,8 @@ from google.protobuf.descriptor_pb2 import (
 from grpc_tools import protoc
 from prometheus_client import Metric
 
-from dev.scripts.generate_proto import PROTOS, ROOT
+from dev.harness.paths import ROOT
+from dev.harness.protocol import PROTOS
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NodeStatus
 from quiesce_cli.terminal.main import cli
 from quiesce_coordinator.config import KEYS as COORDINATOR_KEYS
@@ -256,7 +257,7 @@ class ProtoFile:
 
 def render_grpc() -> str:
     """Return the services, and the types that a client can meet. The other types are stored, or sent between nodes."""
-    files = [ProtoFile(file) for file in compile_protos().file]
+    files = [ProtoFile(file) for file in compile_protos().file if file.package == "quiesce.v1"]
     used_types = {name: used for file in files for name, used in file.used_types.items()}
     reachable_names = {name for file in files for name in file.services}
     while new_names := {used for name in reachable_names for used in used_types.get(name, ())} - reachable_names:

@@ -1,4 +1,4 @@
-module example
+module example.com
 
 go 1.26.0
 

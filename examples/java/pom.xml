@@ -51,6 +51,9 @@
         <version>0.6.1</version>
         <configuration>
           <protoSourceRoot>${protocol}</protoSourceRoot>
+          <includes>
+            <include>quiesce/v1/*.proto</include>
+          </includes>
           <protocArtifact>com.google.protobuf:protoc:${protobuf.version}:exe:${os.detected.classifier}</protocArtifact>
           <pluginId>grpc-java</pluginId>
           <pluginArtifact>io.grpc:protoc-gen-grpc-java:${grpc.version}:exe:${os.detected.classifier}</pluginArtifact>

@@ -24,6 +24,13 @@ from prometheus_client import Metric
 from quiesce import reasons
 from quiesce.addresses import format_members, to_client_address, to_internal_address
 from quiesce.errors import DamagedStore, QuiesceError, is_error
+from quiesce.internal.v1 import (
+    audit_log_pb2_grpc,
+    change_log_pb2_grpc,
+    checkpoints_pb2_grpc,
+    database_recovery_pb2_grpc,
+    node_restore_pb2_grpc,
+)
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import (
@@ -560,7 +567,7 @@ class RunningNode:
         self._intake = server.create_intake(
             calls.create_pool("data_calls", self._config.max_requests),
             admit={f"/{RECORDS}/Write": records.writes.admit_call},
-            packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", f"/{_CHANGES}/WatchAll"},
+            packed={f"/{RECORDS}/Scan", f"/{_CHANGES}/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"},
             latencies={
                 **{f"/{RECORDS}/{method}": latencies.reads for method in _READ_METHODS},
                 f"/{RECORDS}/Write": latencies.writes,
@@ -569,13 +576,15 @@ class RunningNode:
         self._intake.hook_builders.append(partial(build_role_check, self._read_replication))
         clients = self._intake.as_server
         records_pb2_grpc.add_RecordsServicer_to_server(records, clients)
-        databases_pb2_grpc.add_DatabasesServicer_to_server(
-            DatabasesService(calls, reads, proposals, scheduler), clients
-        )
+        databases = DatabasesService(calls, reads, proposals, scheduler)
+        databases_pb2_grpc.add_DatabasesServicer_to_server(databases, clients)
+        database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, clients)
         self._tokens = UserTokens(reads, self._state)
         users = UsersService(calls, self._tokens, proposals, self._state)
         users_pb2_grpc.add_UsersServicer_to_server(users, clients)
-        audit_pb2_grpc.add_AuditServicer_to_server(AuditService(calls, reads, proposals), clients)
+        audit = AuditService(calls, reads, proposals)
+        audit_pb2_grpc.add_AuditServicer_to_server(audit, clients)
+        audit_log_pb2_grpc.add_AuditLogServicer_to_server(audit, clients)
         changes = ChangesService(
             calls,
             self._consensus,
@@ -586,11 +595,14 @@ class RunningNode:
             stall_s=self._config.scan_stall,
         )
         changes_pb2_grpc.add_ChangesServicer_to_server(changes, clients)
+        change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, clients)
         if server.authorizer is not None:
             server.authorizer.authenticate_user = self._tokens.authenticate
             server.authorizer.find_cached_user = self._tokens.find_cached_caller
         # Its calls have another pool, because a client with too many reads and writes must still learn the members.
         node_pb2_grpc.add_NodeServicer_to_server(self._node_service, server.grpc)
+        checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(self._node_service, server.grpc)
+        node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(self._node_service, server.grpc)
 
     async def _read_replication(self) -> Replication:
         replication = self._state.store.state.replication
@@ -614,6 +626,7 @@ class RunningNode:
         # Until now the server is unused, so a repair can take it over.
         self._register_services()
         self._peer_server.set_handlers(self._consensus.peer_handlers)
+        # Reflection lists only the public services.
         await self._server.start([*CLIENT_SERVICES, "quiesce.v1.Users", "quiesce.v1.Audit", _CHANGES, NODE])
         await self._server.set_serving("", True)
         _log.info(

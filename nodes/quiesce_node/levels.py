@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from quiesce import reasons
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.v1.peer_pb2 import Command
 
 # The highest level that this version supports. Raise it together with the first command, field or rule that needs it.
 LEVEL = 4

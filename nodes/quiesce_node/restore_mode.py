@@ -19,6 +19,7 @@ import structlog
 from quiesce import __version__, reasons
 from quiesce.addresses import format_members, parse_node_address, to_client_address
 from quiesce.errors import DamagedObject, InvalidConfiguration, InvalidRequest, QuiesceError, RepositoryMissing
+from quiesce.internal.v1 import node_restore_pb2, node_restore_pb2_grpc
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms
 from quiesce.v1 import node_pb2, node_pb2_grpc
@@ -114,6 +115,7 @@ async def serve_until_restored(
     """
     service = RestoringService(config, _build_snapshot_loader(config, data), server.authorizer)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
+    node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=config.node_id))
     _log.info("waiting for a snapshot to be restored", address=server.address)
     stopped = asyncio.ensure_future(stop.wait())
@@ -177,7 +179,7 @@ def _build_snapshot_loader(config: NodeConfig, data: DataDirectory) -> LoadSnaps
     return load_snapshot
 
 
-class RestoringService(node_pb2_grpc.NodeServicer):
+class RestoringService(node_pb2_grpc.NodeServicer, node_restore_pb2_grpc.NodeRestoreServicer):
     """Loads one snapshot at a time. `restored` is set when a snapshot is completely on the disk.
 
     Args:
@@ -215,15 +217,15 @@ class RestoringService(node_pb2_grpc.NodeServicer):
         )
 
     async def PrepareRestore(
-        self, request: node_pb2.PrepareRestoreRequest, _context: Context
-    ) -> node_pb2.PrepareRestoreResponse:
+        self, request: node_restore_pb2.PrepareRestoreRequest, _context: Context
+    ) -> node_restore_pb2.PrepareRestoreResponse:
         """Record that this node will be a member of a new cluster. See `DataDirectory.prepare_restore`."""
         if not request.cluster_id:
             raise InvalidRequest(detail="the cluster id is missing")
         self._refuse_second_restore()
         # Not in a thread, so that no load can begin meanwhile. The node has no other work that this would delay.
         self._data.prepare_restore(request.cluster_id)
-        return node_pb2.PrepareRestoreResponse()
+        return node_restore_pb2.PrepareRestoreResponse()
 
     async def Restore(
         self, request: node_pb2.RestoreNodeRequest, _context: Context
@@ -268,8 +270,7 @@ class RestoringService(node_pb2_grpc.NodeServicer):
 
     refuse: Any = _refuse_call
     ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
-    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
-    GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse
+    ReleaseSpace = GetRequestRate = WatchDrain = refuse
     AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
 
 

@@ -18,8 +18,8 @@ from structlog.testing import capture_logs
 from dev.harness.paths import PACKAGE_FOLDERS, ROOT
 from dev.harness.waiting import async_until, until
 from quiesce.errors import FileUnusable
+from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest
 from quiesce.v1.orientdb_files_pb2 import ExportRequest, ImportHeader
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest
 from quiesce_coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
 from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofTask
 from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask

@@ -1,11 +1,8 @@
 """What the proto files promise to clients in any language, for every method of every service."""
 
 import asyncio
-import importlib
-import pkgutil
 import re
 from collections.abc import AsyncIterator, Iterator
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -15,7 +12,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor, MethodDescri
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-import quiesce.v1
+from dev.harness.protocol import PROTOS, list_proto_files, list_services
 from quiesce import reasons
 from quiesce.errors import is_error
 from quiesce.indexing import MAX_KEY_BYTES
@@ -43,14 +40,8 @@ from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 from tests.support.sampling import EXHAUSTIVE
 
-MODULES = [module.name for module in pkgutil.iter_modules(quiesce.v1.__path__) if module.name.endswith("_pb2")]
-SERVICES = [
-    service
-    for module in MODULES
-    for service in importlib.import_module(f"quiesce.v1.{module}").DESCRIPTOR.services_by_name.values()
-]
-# `Peer` is not for clients.
-METHODS = {f"{one.name}.{method.name}": method for one in SERVICES if one.name != "Peer" for method in one.methods}
+SERVICES = list_services()
+METHODS = {f"{one.name}.{method.name}": method for one in SERVICES for method in one.methods}
 
 NODES = 9
 # The maximum number of items of a field, or of bytes in a text. A field that a response may have needs a row here,
@@ -264,26 +255,27 @@ async def test_a_client_without_proto_files_can_send_json() -> None:
 
 
 def test_generated_names_do_not_collide() -> None:
-    files = [importlib.import_module(f"quiesce.v1.{module}").DESCRIPTOR for module in MODULES]
+    files = list_proto_files()
     types = {name for file in files for name in (*file.message_types_by_name, *file.enum_types_by_name)}
     # In Java each file is a class too. By default it would have the name of the file, such as `Drill`.
     classes = {file.GetOptions().java_outer_classname for file in files}
     assert "" not in classes
     assert len(classes) == len(files)
     assert not classes & types
-    assert {file.GetOptions().go_package for file in files} == {"quiesce/v1;quiescev1"}
+    # Metrics and the audit log name a service without its package.
+    assert len({one.name for one in SERVICES}) == len(SERVICES)
 
 
-def services(project_root: Path) -> Iterator[tuple[str, str]]:
+def services() -> Iterator[tuple[str, str]]:
     """Yield the name of each service and its comment."""
-    for path in sorted((project_root / "proto" / "quiesce" / "v1").glob("*.proto")):
+    for path in PROTOS:
         for comment, name in re.findall(r"((?:^//.*\n)+)service (\w+)", path.read_text(), re.MULTILINE):
             yield name, " ".join(comment.replace("//", "").split())
 
 
-def test_each_service_documents_its_daemon_and_message_sizes(project_root: Path) -> None:
-    comments = dict(services(project_root))
+def test_each_service_documents_its_daemon_and_message_sizes() -> None:
+    comments = dict(services())
     assert set(comments) == {one.name for one in SERVICES}
     for name, comment in comments.items():
         assert "Offered by" in comment, name
-        assert "4 MiB" in comment or name == "Peer", name
+        assert "4 MiB" in comment, name

@@ -67,7 +67,12 @@ def replicated_modules() -> dict[str, ast.Module]:
     while waiting:
         path = waiting.pop()
         name = str(path.relative_to(ROOT))
-        if name in modules or name in EXEMPT or name.startswith("client/quiesce/v1/") or not path.exists():
+        if (
+            name in modules
+            or name in EXEMPT
+            or name.startswith(("client/quiesce/v1/", "client/quiesce/internal/"))
+            or not path.exists()
+        ):
             continue
         modules[name] = parse(path)
         for node in ast.walk(modules[name]):

@@ -14,10 +14,10 @@ from enum import StrEnum
 
 from quiesce.errors import QuiesceError
 from quiesce.text import DAY_MS, format_amount, format_duration
+from quiesce.v1.backup_job_pb2 import ClientWait
 from quiesce.v1.conditions_pb2 import CONDITION_SEVERITY_ERROR, ArchivePeriod, HealthReport
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.jobs_pb2 import Job, JobState
-from quiesce.v1.latency_pb2 import ClientWait
 from quiesce.v1.node_pb2 import NodeRole, NodeStatus, ServingState
 from quiesce.v1.policies_pb2 import Policy
 from quiesce.v1.retention_pb2 import RetentionDecision

@@ -15,7 +15,7 @@ from quiesce.client import AsyncClient
 from quiesce.errors import InvalidRequest, NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.limits import REQUEST_RATE_S
 from quiesce.text import clock_ms
-from quiesce.v1.latency_pb2 import RequestRate
+from quiesce.v1.node_pb2 import RequestRate
 from quiesce_coordinator.health.state import NODE_STATUS_TIMEOUT_S
 
 _MIN_PERIOD_S = 60

@@ -1,4 +1,4 @@
-"""A method of the protocol, and a call of it, as values. The generated `methods_pb2.py` has all methods."""
+"""A method of the protocol, and a call of it, as values. The generated `methods_pb2.py` lists the methods."""
 
 from __future__ import annotations
 
@@ -46,14 +46,14 @@ class RpcCall(Generic[ResponseT]):
 
 
 class RpcMethod(Generic[Fields, RequestT, ResponseT]):
-    """A method with a name such as `Policies.Get`. Its descriptor says whether it streams, and may be retried."""
+    """A method with a name such as `quiesce.v1.Jobs.Get`. Its descriptor says whether it streams, and may be retried."""
 
     def __init__(self, name: str, request_class: Callable[Fields, RequestT], response_class: type[ResponseT]) -> None:
-        self._descriptor = descriptor_pool.Default().FindMethodByName(f"quiesce.v1.{name}")
+        self._descriptor = descriptor_pool.Default().FindMethodByName(name)
         self._request_class = request_class
         self._response_class = response_class
         # For error messages.
-        self.operation = f"the call {name}"
+        self.operation = f"the call {self._descriptor.containing_service.name}.{self._descriptor.name}"
         self.is_stream: bool = self._descriptor.server_streaming
         self.is_upload: bool = self._descriptor.client_streaming
         self.idempotency = Idempotency(self._descriptor.GetOptions().idempotency_level)

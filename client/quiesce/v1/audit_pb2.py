@@ -25,22 +25,20 @@ _sym_db = _symbol_database.Default()
 from quiesce.v1 import access_pb2 as quiesce_dot_v1_dot_access__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/audit.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\"\xc1\x02\n\nAuditEntry\x12%\n\x05\x63hain\x18\x01 \x01(\x0e\x32\x16.quiesce.v1.AuditChain\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x15\n\rprevious_hash\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x0e\n\x06source\x18\x06 \x01(\t\x12\x0e\n\x06\x64\x61\x65mon\x18\x07 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x08 \x01(\t\x12\x34\n\x07subject\x18\t \x03(\x0b\x32#.quiesce.v1.AuditEntry.SubjectEntry\x12\x0e\n\x06result\x18\n \x01(\t\x12\r\n\x05\x63ount\x18\x0b \x01(\r\x12\x13\n\x0brecorded_ms\x18\x0c \x01(\x04\x1a.\n\x0cSubjectEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x17ListAuditEntriesRequest\x12%\n\x05\x63hain\x18\x01 \x01(\x0e\x32\x16.quiesce.v1.AuditChain\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\"o\n\x18ListAuditEntriesResponse\x12\'\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x16.quiesce.v1.AuditEntry\x12*\n\x05state\x18\x02 \x01(\x0b\x32\x1b.quiesce.v1.AuditChainState\"R\n\x0f\x41uditChainState\x12\x17\n\x0f\x64\x65leted_through\x18\x01 \x01(\x04\x12\x13\n\x0blast_number\x18\x02 \x01(\x04\x12\x11\n\tlast_hash\x18\x03 \x01(\x0c\"\x96\x01\n\x19\x41ppendAuditEntriesRequest\x12\n\n\x02id\x18\x01 \x01(\x0c\x12\'\n\x07\x65ntries\x18\x02 \x03(\x0b\x32\x16.quiesce.v1.AuditEntry\x12\x18\n\x10\x64\x65lete_before_ms\x18\x03 \x01(\x04\x12\x0f\n\x07maximum\x18\x04 \x01(\x04\x12\x19\n\x10maximum_per_user\x18\x98\x02 \x01(\r\"\x1c\n\x1a\x41ppendAuditEntriesResponse*\x8d\x01\n\nAuditChain\x12\x1b\n\x17\x41UDIT_CHAIN_UNSPECIFIED\x10\x00\x12\x15\n\x11\x41UDIT_CHAIN_CALLS\x10\x01\x12\x16\n\x12\x41UDIT_CHAIN_ACCESS\x10\x02\x12\x18\n\x14\x41UDIT_CHAIN_OVERFLOW\x10\x03\x12\x19\n\x15\x41UDIT_CHAIN_ANONYMOUS\x10\x04\x32\xc5\x01\n\x05\x41udit\x12Z\n\x04List\x12#.quiesce.v1.ListAuditEntriesRequest\x1a$.quiesce.v1.ListAuditEntriesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x0e\x12`\n\x06\x41ppend\x12%.quiesce.v1.AppendAuditEntriesRequest\x1a&.quiesce.v1.AppendAuditEntriesResponse\"\x07\x90\x02\x02\xc8\xa5\x19\rB0\n\nquiesce.v1B\nAuditProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16quiesce/v1/audit.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\"\xc1\x02\n\nAuditEntry\x12%\n\x05\x63hain\x18\x01 \x01(\x0e\x32\x16.quiesce.v1.AuditChain\x12\x0e\n\x06number\x18\x02 \x01(\x04\x12\x15\n\rprevious_hash\x18\x03 \x01(\x0c\x12\x0f\n\x07time_ms\x18\x04 \x01(\x04\x12\x0c\n\x04user\x18\x05 \x01(\t\x12\x0e\n\x06source\x18\x06 \x01(\t\x12\x0e\n\x06\x64\x61\x65mon\x18\x07 \x01(\t\x12\x0c\n\x04\x63\x61ll\x18\x08 \x01(\t\x12\x34\n\x07subject\x18\t \x03(\x0b\x32#.quiesce.v1.AuditEntry.SubjectEntry\x12\x0e\n\x06result\x18\n \x01(\t\x12\r\n\x05\x63ount\x18\x0b \x01(\r\x12\x13\n\x0brecorded_ms\x18\x0c \x01(\x04\x1a.\n\x0cSubjectEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\t:\x02\x38\x01\"l\n\x17ListAuditEntriesRequest\x12%\n\x05\x63hain\x18\x01 \x01(\x0e\x32\x16.quiesce.v1.AuditChain\x12\x0e\n\x06\x62\x65\x66ore\x18\x02 \x01(\x04\x12\x1a\n\x12max_response_bytes\x18\x03 \x01(\r\"o\n\x18ListAuditEntriesResponse\x12\'\n\x07\x65ntries\x18\x01 \x03(\x0b\x32\x16.quiesce.v1.AuditEntry\x12*\n\x05state\x18\x02 \x01(\x0b\x32\x1b.quiesce.v1.AuditChainState\"R\n\x0f\x41uditChainState\x12\x17\n\x0f\x64\x65leted_through\x18\x01 \x01(\x04\x12\x13\n\x0blast_number\x18\x02 \x01(\x04\x12\x11\n\tlast_hash\x18\x03 \x01(\x0c*\x8d\x01\n\nAuditChain\x12\x1b\n\x17\x41UDIT_CHAIN_UNSPECIFIED\x10\x00\x12\x15\n\x11\x41UDIT_CHAIN_CALLS\x10\x01\x12\x16\n\x12\x41UDIT_CHAIN_ACCESS\x10\x02\x12\x18\n\x14\x41UDIT_CHAIN_OVERFLOW\x10\x03\x12\x19\n\x15\x41UDIT_CHAIN_ANONYMOUS\x10\x04\x32\x63\n\x05\x41udit\x12Z\n\x04List\x12#.quiesce.v1.ListAuditEntriesRequest\x1a$.quiesce.v1.ListAuditEntriesResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x0e\x42<\n\nquiesce.v1B\nAuditProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.audit_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\nAuditProtoP\001Z\024quiesce/v1;quiescev1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\nAuditProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_AUDITENTRY_SUBJECTENTRY']._loaded_options = None
   _globals['_AUDITENTRY_SUBJECTENTRY']._serialized_options = b'8\001'
   _globals['_AUDIT'].methods_by_name['List']._loaded_options = None
   _globals['_AUDIT'].methods_by_name['List']._serialized_options = b'\220\002\001\310\245\031\016'
-  _globals['_AUDIT'].methods_by_name['Append']._loaded_options = None
-  _globals['_AUDIT'].methods_by_name['Append']._serialized_options = b'\220\002\002\310\245\031\r'
-  _globals['_AUDITCHAIN']._serialized_start=878
-  _globals['_AUDITCHAIN']._serialized_end=1019
+  _globals['_AUDITCHAIN']._serialized_start=695
+  _globals['_AUDITCHAIN']._serialized_end=836
   _globals['_AUDITENTRY']._serialized_start=64
   _globals['_AUDITENTRY']._serialized_end=385
   _globals['_AUDITENTRY_SUBJECTENTRY']._serialized_start=339
@@ -51,10 +49,6 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LISTAUDITENTRIESRESPONSE']._serialized_end=608
   _globals['_AUDITCHAINSTATE']._serialized_start=610
   _globals['_AUDITCHAINSTATE']._serialized_end=692
-  _globals['_APPENDAUDITENTRIESREQUEST']._serialized_start=695
-  _globals['_APPENDAUDITENTRIESREQUEST']._serialized_end=845
-  _globals['_APPENDAUDITENTRIESRESPONSE']._serialized_start=847
-  _globals['_APPENDAUDITENTRIESRESPONSE']._serialized_end=875
-  _globals['_AUDIT']._serialized_start=1022
-  _globals['_AUDIT']._serialized_end=1219
+  _globals['_AUDIT']._serialized_start=838
+  _globals['_AUDIT']._serialized_end=937
 # @@protoc_insertion_point(module_scope)

@@ -41,11 +41,6 @@ class AuditStub:
                 request_serializer=quiesce_dot_v1_dot_audit__pb2.ListAuditEntriesRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_audit__pb2.ListAuditEntriesResponse.FromString,
                 _registered_method=True)
-        self.Append = channel.unary_unary(
-                '/quiesce.v1.Audit/Append',
-                request_serializer=quiesce_dot_v1_dot_audit__pb2.AppendAuditEntriesRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_audit__pb2.AppendAuditEntriesResponse.FromString,
-                _registered_method=True)
 
 
 class AuditServicer:
@@ -60,13 +55,6 @@ class AuditServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Append(self, request, context):
-        """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_AuditServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -74,11 +62,6 @@ def add_AuditServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=quiesce_dot_v1_dot_audit__pb2.ListAuditEntriesRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_audit__pb2.ListAuditEntriesResponse.SerializeToString,
-            ),
-            'Append': grpc.unary_unary_rpc_method_handler(
-                    servicer.Append,
-                    request_deserializer=quiesce_dot_v1_dot_audit__pb2.AppendAuditEntriesRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_audit__pb2.AppendAuditEntriesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -110,33 +93,6 @@ class Audit:
             '/quiesce.v1.Audit/List',
             quiesce_dot_v1_dot_audit__pb2.ListAuditEntriesRequest.SerializeToString,
             quiesce_dot_v1_dot_audit__pb2.ListAuditEntriesResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Append(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Audit/Append',
-            quiesce_dot_v1_dot_audit__pb2.AppendAuditEntriesRequest.SerializeToString,
-            quiesce_dot_v1_dot_audit__pb2.AppendAuditEntriesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -37,8 +37,6 @@ class AuditStub:
     def __new__(cls, channel: _aio.Channel) -> AuditAsyncStub: ...
     List: _grpc.UnaryUnaryMultiCallable[_audit_pb2.ListAuditEntriesRequest, _audit_pb2.ListAuditEntriesResponse]
     """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none."""
-    Append: _grpc.UnaryUnaryMultiCallable[_audit_pb2.AppendAuditEntriesRequest, _audit_pb2.AppendAuditEntriesResponse]
-    """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe."""
 
 @_typing.type_check_only
 class AuditAsyncStub(AuditStub):
@@ -49,8 +47,6 @@ class AuditAsyncStub(AuditStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     List: _aio.UnaryUnaryMultiCallable[_audit_pb2.ListAuditEntriesRequest, _audit_pb2.ListAuditEntriesResponse]  # type: ignore[assignment]
     """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none."""
-    Append: _aio.UnaryUnaryMultiCallable[_audit_pb2.AppendAuditEntriesRequest, _audit_pb2.AppendAuditEntriesResponse]  # type: ignore[assignment]
-    """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe."""
 
 class AuditServicer(metaclass=_abc_1.ABCMeta):
     """The audit log: who did what, from where, and with what result. The nodes keep it in their replicated state. Offered by
@@ -64,13 +60,5 @@ class AuditServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_audit_pb2.ListAuditEntriesResponse, _abc.Awaitable[_audit_pb2.ListAuditEntriesResponse]]:
         """Returns a part of a chain. Begin with the newest entries, and continue with `before` until there are none."""
-
-    @_abc_1.abstractmethod
-    def Append(
-        self,
-        request: _audit_pb2.AppendAuditEntriesRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_audit_pb2.AppendAuditEntriesResponse, _abc.Awaitable[_audit_pb2.AppendAuditEntriesResponse]]:
-        """Adds entries. Only the leader accepts them. Daemons call this after the calls that the entries describe."""
 
 def add_AuditServicer_to_server(servicer: AuditServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -8,7 +8,6 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
-from quiesce.v1 import latency_pb2 as _latency_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -143,7 +142,7 @@ class BackupReport(_message.Message):
         """Nodes on which the job has failed, even if it then succeeded on another node."""
 
     @_builtins.property
-    def clients(self) -> _latency_pb2.ClientImpact:
+    def clients(self) -> Global___ClientImpact:
         """The effect on clients. Missing as long as it is not known."""
 
     def __init__(
@@ -162,7 +161,7 @@ class BackupReport(_message.Message):
         failed_attempts: _builtins.int = ...,
         publication: Global___Publication.ValueType = ...,
         reread_reason: _builtins.str = ...,
-        clients: _latency_pb2.ClientImpact | None = ...,
+        clients: Global___ClientImpact | None = ...,
         data_bytes: _builtins.int = ...,
         uploaded_bytes: _builtins.int = ...,
     ) -> None: ...
@@ -242,3 +241,105 @@ class CreateBackupRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CreateBackupRequest: _TypeAlias = CreateBackupRequest  # noqa: Y015
+
+@_typing.final
+class ClientImpact(_message.Message):
+    """The effect of a backup on client calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    BEFORE_FIELD_NUMBER: _builtins.int
+    DURING_FIELD_NUMBER: _builtins.int
+    TIMELINE_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def before(self) -> Global___ClientWait:
+        """Latencies before the replica was drained, and after that."""
+
+    @_builtins.property
+    def during(self) -> Global___ClientWait: ...
+    @_builtins.property
+    def timeline(self) -> _containers.RepeatedCompositeFieldContainer[Global___LatencyPoint]:
+        """The latencies over time, for a chart. At most 120 points, so each covers some seconds of a long backup. Only in
+        answers about one job.
+        """
+
+    def __init__(
+        self,
+        *,
+        before: Global___ClientWait | None = ...,
+        during: Global___ClientWait | None = ...,
+        timeline: _abc.Iterable[Global___LatencyPoint] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "during", b"during"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "during", b"during", "timeline", b"timeline"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClientImpact: _TypeAlias = ClientImpact  # noqa: Y015
+
+@_typing.final
+class LatencyPoint(_message.Message):
+    """The highest p99 latency of a second, since the previous point. 0: there were no calls."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    AT_MS_FIELD_NUMBER: _builtins.int
+    READS_P99_US_FIELD_NUMBER: _builtins.int
+    WRITES_P99_US_FIELD_NUMBER: _builtins.int
+    at_ms: _builtins.int
+    """Unix milliseconds."""
+    reads_p99_us: _builtins.int
+    writes_p99_us: _builtins.int
+    def __init__(
+        self,
+        *,
+        at_ms: _builtins.int = ...,
+        reads_p99_us: _builtins.int = ...,
+        writes_p99_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["at_ms", b"at_ms", "reads_p99_us", b"reads_p99_us", "writes_p99_us", b"writes_p99_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatencyPoint: _TypeAlias = LatencyPoint  # noqa: Y015
+
+@_typing.final
+class ClientWait(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    READS_FIELD_NUMBER: _builtins.int
+    READS_P50_US_FIELD_NUMBER: _builtins.int
+    READS_P99_US_FIELD_NUMBER: _builtins.int
+    WRITES_FIELD_NUMBER: _builtins.int
+    WRITES_P50_US_FIELD_NUMBER: _builtins.int
+    WRITES_P99_US_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.int
+    """The number of seconds that were measured."""
+    reads: _builtins.int
+    reads_p50_us: _builtins.int
+    reads_p99_us: _builtins.int
+    writes: _builtins.int
+    writes_p50_us: _builtins.int
+    writes_p99_us: _builtins.int
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.int = ...,
+        reads: _builtins.int = ...,
+        reads_p50_us: _builtins.int = ...,
+        reads_p99_us: _builtins.int = ...,
+        writes: _builtins.int = ...,
+        writes_p50_us: _builtins.int = ...,
+        writes_p99_us: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["reads", b"reads", "reads_p50_us", b"reads_p50_us", "reads_p99_us", b"reads_p99_us", "seconds", b"seconds", "writes", b"writes", "writes_p50_us", b"writes_p50_us", "writes_p99_us", b"writes_p99_us"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ClientWait: _TypeAlias = ClientWait  # noqa: Y015

@@ -44,30 +44,6 @@ class ChangesStub:
     changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
     UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
     """
-    WatchAll: _grpc.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]
-    """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
-    ConfirmChanges: _grpc.UnaryUnaryMultiCallable[_changes_pb2.ConfirmChangesRequest, _changes_pb2.ConfirmChangesResponse]
-    """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-    next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
-    """
-    GetChangeLog: _grpc.UnaryUnaryMultiCallable[_changes_pb2.GetChangeLogRequest, _changes_pb2.GetChangeLogResponse]
-    """Returns the state of this replica's change log. The read is linearizable."""
-    GetDocumentsDigest: _grpc.UnaryUnaryMultiCallable[_changes_pb2.GetDocumentsDigestRequest, _changes_pb2.GetDocumentsDigestResponse]
-    """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
-    SetChangeLog: _grpc.UnaryUnaryMultiCallable[_changes_pb2.SetChangeLogRequest, _changes_pb2.ChangeLogStatus]
-    """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
-    ReportArchived: _grpc.UnaryUnaryMultiCallable[_changes_pb2.ReportArchivedRequest, _changes_pb2.ChangeLogStatus]
-    """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-    when they are an hour old. A lower position than the last one changes nothing.
-    """
-    GetReplication: _grpc.UnaryUnaryMultiCallable[_changes_pb2.GetReplicationRequest, _changes_pb2.Replication]
-    """Returns the role of the cluster. The read is linearizable."""
-    ApplyChanges: _grpc.UnaryUnaryMultiCallable[_changes_pb2.ApplyChangesRequest, _changes_pb2.Replication]
-    """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-    commands, so continue after the cursor in the answer.
-    """
-    ChangeRole: _grpc.UnaryUnaryMultiCallable[_changes_pb2.ChangeRoleRequest, _changes_pb2.Replication]
-    """Only on the leader. The last step of each call of the service Standby."""
 
 @_typing.type_check_only
 class ChangesAsyncStub(ChangesStub):
@@ -85,30 +61,6 @@ class ChangesAsyncStub(ChangesStub):
     changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
     UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
     """
-    WatchAll: _aio.UnaryStreamMultiCallable[_changes_pb2.WatchRequest, _changes_pb2.WatchResponse]  # type: ignore[assignment]
-    """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
-    ConfirmChanges: _aio.UnaryUnaryMultiCallable[_changes_pb2.ConfirmChangesRequest, _changes_pb2.ConfirmChangesResponse]  # type: ignore[assignment]
-    """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-    next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
-    """
-    GetChangeLog: _aio.UnaryUnaryMultiCallable[_changes_pb2.GetChangeLogRequest, _changes_pb2.GetChangeLogResponse]  # type: ignore[assignment]
-    """Returns the state of this replica's change log. The read is linearizable."""
-    GetDocumentsDigest: _aio.UnaryUnaryMultiCallable[_changes_pb2.GetDocumentsDigestRequest, _changes_pb2.GetDocumentsDigestResponse]  # type: ignore[assignment]
-    """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
-    SetChangeLog: _aio.UnaryUnaryMultiCallable[_changes_pb2.SetChangeLogRequest, _changes_pb2.ChangeLogStatus]  # type: ignore[assignment]
-    """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
-    ReportArchived: _aio.UnaryUnaryMultiCallable[_changes_pb2.ReportArchivedRequest, _changes_pb2.ChangeLogStatus]  # type: ignore[assignment]
-    """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-    when they are an hour old. A lower position than the last one changes nothing.
-    """
-    GetReplication: _aio.UnaryUnaryMultiCallable[_changes_pb2.GetReplicationRequest, _changes_pb2.Replication]  # type: ignore[assignment]
-    """Returns the role of the cluster. The read is linearizable."""
-    ApplyChanges: _aio.UnaryUnaryMultiCallable[_changes_pb2.ApplyChangesRequest, _changes_pb2.Replication]  # type: ignore[assignment]
-    """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-    commands, so continue after the cursor in the answer.
-    """
-    ChangeRole: _aio.UnaryUnaryMultiCallable[_changes_pb2.ChangeRoleRequest, _changes_pb2.Replication]  # type: ignore[assignment]
-    """Only on the leader. The last step of each call of the service Standby."""
 
 class ChangesServicer(metaclass=_abc_1.ABCMeta):
     """The change log: what each committed command has changed. Offered by every node. It is off
@@ -129,83 +81,5 @@ class ChangesServicer(metaclass=_abc_1.ABCMeta):
         changes have another `database_id`. If all changes are sent and no database has the name, the stream fails with
         UNKNOWN_DATABASE. Hidden changes, hidden record clusters, `key_owners` and `allocation` are left out.
         """
-
-    @_abc_1.abstractmethod
-    def WatchAll(
-        self,
-        request: _changes_pb2.WatchRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_changes_pb2.WatchResponse], _abc.AsyncIterator[_changes_pb2.WatchResponse]]:
-        """For the archiver: like Watch, but for all databases, and with hidden changes. `database` must be empty."""
-
-    @_abc_1.abstractmethod
-    def ConfirmChanges(
-        self,
-        request: _changes_pb2.ConfirmChangesRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.ConfirmChangesResponse, _abc.Awaitable[_changes_pb2.ConfirmChangesResponse]]:
-        """Returns whether this replica has the changes that another one has sent in an answer of WatchAll. This call and the
-        next two let a coordinator compare the replicas, so drained and diverged nodes answer them too.
-        """
-
-    @_abc_1.abstractmethod
-    def GetChangeLog(
-        self,
-        request: _changes_pb2.GetChangeLogRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.GetChangeLogResponse, _abc.Awaitable[_changes_pb2.GetChangeLogResponse]]:
-        """Returns the state of this replica's change log. The read is linearizable."""
-
-    @_abc_1.abstractmethod
-    def GetDocumentsDigest(
-        self,
-        request: _changes_pb2.GetDocumentsDigestRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.GetDocumentsDigestResponse, _abc.Awaitable[_changes_pb2.GetDocumentsDigestResponse]]:
-        """Returns a digest of the documents of one class in the database `system`. The read is linearizable."""
-
-    @_abc_1.abstractmethod
-    def SetChangeLog(
-        self,
-        request: _changes_pb2.SetChangeLogRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.ChangeLogStatus, _abc.Awaitable[_changes_pb2.ChangeLogStatus]]:
-        """Only on the leader. Turns the change log on or off. Turning it off deletes it. A repeated request changes nothing."""
-
-    @_abc_1.abstractmethod
-    def ReportArchived(
-        self,
-        request: _changes_pb2.ReportArchivedRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.ChangeLogStatus, _abc.Awaitable[_changes_pb2.ChangeLogStatus]]:
-        """Only on the leader. Reports up to which position all archives have the changes. The leader trims those changes
-        when they are an hour old. A lower position than the last one changes nothing.
-        """
-
-    @_abc_1.abstractmethod
-    def GetReplication(
-        self,
-        request: _changes_pb2.GetReplicationRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
-        """Returns the role of the cluster. The read is linearizable."""
-
-    @_abc_1.abstractmethod
-    def ApplyChanges(
-        self,
-        request: _changes_pb2.ApplyChangesRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
-        """Only on the leader of a standby. Applies changes from the archive of its primary. It may apply only the first
-        commands, so continue after the cursor in the answer.
-        """
-
-    @_abc_1.abstractmethod
-    def ChangeRole(
-        self,
-        request: _changes_pb2.ChangeRoleRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_changes_pb2.Replication, _abc.Awaitable[_changes_pb2.Replication]]:
-        """Only on the leader. The last step of each call of the service Standby."""
 
 def add_ChangesServicer_to_server(servicer: ChangesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

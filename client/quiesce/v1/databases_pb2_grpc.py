@@ -69,16 +69,6 @@ class DatabasesStub:
                 request_serializer=quiesce_dot_v1_dot_databases__pb2.PublishDatabaseRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_databases__pb2.Database.FromString,
                 _registered_method=True)
-        self.SetKeyOwners = channel.unary_unary(
-                '/quiesce.v1.Databases/SetKeyOwners',
-                request_serializer=quiesce_dot_v1_dot_databases__pb2.SetKeyOwnersRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_databases__pb2.SetKeyOwnersResponse.FromString,
-                _registered_method=True)
-        self.PublishRecovered = channel.unary_unary(
-                '/quiesce.v1.Databases/PublishRecovered',
-                request_serializer=quiesce_dot_v1_dot_databases__pb2.PublishRecoveredRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_databases__pb2.PublishRecoveredResponse.FromString,
-                _registered_method=True)
 
 
 class DatabasesServicer:
@@ -133,20 +123,6 @@ class DatabasesServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def SetKeyOwners(self, request, context):
-        """For recoveries: sets who has the keys of a DICTIONARY index in a hidden database.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def PublishRecovered(self, request, context):
-        """For recoveries: checks a hidden database, and gives it its name.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
 
 def add_DatabasesServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -179,16 +155,6 @@ def add_DatabasesServicer_to_server(servicer, server):
                     servicer.Publish,
                     request_deserializer=quiesce_dot_v1_dot_databases__pb2.PublishDatabaseRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_databases__pb2.Database.SerializeToString,
-            ),
-            'SetKeyOwners': grpc.unary_unary_rpc_method_handler(
-                    servicer.SetKeyOwners,
-                    request_deserializer=quiesce_dot_v1_dot_databases__pb2.SetKeyOwnersRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_databases__pb2.SetKeyOwnersResponse.SerializeToString,
-            ),
-            'PublishRecovered': grpc.unary_unary_rpc_method_handler(
-                    servicer.PublishRecovered,
-                    request_deserializer=quiesce_dot_v1_dot_databases__pb2.PublishRecoveredRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_databases__pb2.PublishRecoveredResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -358,60 +324,6 @@ class Databases:
             '/quiesce.v1.Databases/Publish',
             quiesce_dot_v1_dot_databases__pb2.PublishDatabaseRequest.SerializeToString,
             quiesce_dot_v1_dot_databases__pb2.Database.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def SetKeyOwners(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Databases/SetKeyOwners',
-            quiesce_dot_v1_dot_databases__pb2.SetKeyOwnersRequest.SerializeToString,
-            quiesce_dot_v1_dot_databases__pb2.SetKeyOwnersResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def PublishRecovered(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Databases/PublishRecovered',
-            quiesce_dot_v1_dot_databases__pb2.PublishRecoveredRequest.SerializeToString,
-            quiesce_dot_v1_dot_databases__pb2.PublishRecoveredResponse.FromString,
             options,
             channel_credentials,
             insecure,

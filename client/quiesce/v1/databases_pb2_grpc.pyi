@@ -54,10 +54,6 @@ class DatabasesStub:
     """
     Publish: _grpc.UnaryUnaryMultiCallable[_databases_pb2.PublishDatabaseRequest, _databases_pb2.Database]
     """Ends an import, so that clients can use the database."""
-    SetKeyOwners: _grpc.UnaryUnaryMultiCallable[_databases_pb2.SetKeyOwnersRequest, _databases_pb2.SetKeyOwnersResponse]
-    """For recoveries: sets who has the keys of a DICTIONARY index in a hidden database."""
-    PublishRecovered: _grpc.UnaryUnaryMultiCallable[_databases_pb2.PublishRecoveredRequest, _databases_pb2.PublishRecoveredResponse]
-    """For recoveries: checks a hidden database, and gives it its name."""
 
 @_typing.type_check_only
 class DatabasesAsyncStub(DatabasesStub):
@@ -85,10 +81,6 @@ class DatabasesAsyncStub(DatabasesStub):
     """
     Publish: _aio.UnaryUnaryMultiCallable[_databases_pb2.PublishDatabaseRequest, _databases_pb2.Database]  # type: ignore[assignment]
     """Ends an import, so that clients can use the database."""
-    SetKeyOwners: _aio.UnaryUnaryMultiCallable[_databases_pb2.SetKeyOwnersRequest, _databases_pb2.SetKeyOwnersResponse]  # type: ignore[assignment]
-    """For recoveries: sets who has the keys of a DICTIONARY index in a hidden database."""
-    PublishRecovered: _aio.UnaryUnaryMultiCallable[_databases_pb2.PublishRecoveredRequest, _databases_pb2.PublishRecoveredResponse]  # type: ignore[assignment]
-    """For recoveries: checks a hidden database, and gives it its name."""
 
 class DatabasesServicer(metaclass=_abc_1.ABCMeta):
     """Databases and their schema. Offered by every node that is not drained. Only the leader accepts changes. Other nodes
@@ -149,21 +141,5 @@ class DatabasesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_databases_pb2.Database, _abc.Awaitable[_databases_pb2.Database]]:
         """Ends an import, so that clients can use the database."""
-
-    @_abc_1.abstractmethod
-    def SetKeyOwners(
-        self,
-        request: _databases_pb2.SetKeyOwnersRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_databases_pb2.SetKeyOwnersResponse, _abc.Awaitable[_databases_pb2.SetKeyOwnersResponse]]:
-        """For recoveries: sets who has the keys of a DICTIONARY index in a hidden database."""
-
-    @_abc_1.abstractmethod
-    def PublishRecovered(
-        self,
-        request: _databases_pb2.PublishRecoveredRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_databases_pb2.PublishRecoveredResponse, _abc.Awaitable[_databases_pb2.PublishRecoveredResponse]]:
-        """For recoveries: checks a hidden database, and gives it its name."""
 
 def add_DatabasesServicer_to_server(servicer: DatabasesServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -27,14 +27,14 @@ from quiesce.v1 import drill_job_pb2 as quiesce_dot_v1_dot_drill__job__pb2
 from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/drills.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1aquiesce/v1/drill_job.proto\x1a\x15quiesce/v1/jobs.proto\"\x8a\x01\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\nrequest_id\x18\x04 \x01(\t2M\n\x06\x44rills\x12\x43\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x42\x31\n\nquiesce.v1B\x0b\x44rillsProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quiesce/v1/drills.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x1aquiesce/v1/drill_job.proto\x1a\x15quiesce/v1/jobs.proto\"\x8a\x01\n\x0fRunDrillRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x13\n\x0bsnapshot_id\x18\x02 \x01(\t\x12\x0e\n\x06policy\x18\x03 \x01(\t\x12*\n\nassertions\x18\xb4\x01 \x03(\x0b\x32\x15.quiesce.v1.Assertion\x12\x12\n\nrequest_id\x18\x04 \x01(\t2M\n\x06\x44rills\x12\x43\n\x03Run\x12\x1b.quiesce.v1.RunDrillRequest\x1a\x17.quiesce.v1.JobProgress\"\x04\xc8\xa5\x19\x07\x30\x01\x42=\n\nquiesce.v1B\x0b\x44rillsProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.drills_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\013DrillsProtoP\001Z\024quiesce/v1;quiescev1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\013DrillsProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_DRILLS'].methods_by_name['Run']._loaded_options = None
   _globals['_DRILLS'].methods_by_name['Run']._serialized_options = b'\310\245\031\007'
   _globals['_RUNDRILLREQUEST']._serialized_start=116

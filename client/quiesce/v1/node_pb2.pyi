@@ -1244,31 +1244,6 @@ class ReleaseLeaseResponse(_message.Message):
 Global___ReleaseLeaseResponse: _TypeAlias = ReleaseLeaseResponse  # noqa: Y015
 
 @_typing.final
-class CheckpointRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    EPOCH_FIELD_NUMBER: _builtins.int
-    VERIFY_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    verify: _builtins.bool
-    """Every voter takes a checkpoint at this log position, for the verification. It keeps the checkpoint until the lease
-    ends.
-    """
-    def __init__(
-        self,
-        *,
-        epoch: _builtins.int = ...,
-        verify: _builtins.bool = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch", "verify", b"verify"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CheckpointRequest: _TypeAlias = CheckpointRequest  # noqa: Y015
-
-@_typing.final
 class CheckpointPosition(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1327,63 +1302,6 @@ class RepositoryProtection(_message.Message):
 Global___RepositoryProtection: _TypeAlias = RepositoryProtection  # noqa: Y015
 
 @_typing.final
-class TakeSnapshotRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    EPOCH_FIELD_NUMBER: _builtins.int
-    SNAPSHOT_ID_FIELD_NUMBER: _builtins.int
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    DATABASES_FIELD_NUMBER: _builtins.int
-    RATE_LIMIT_FIELD_NUMBER: _builtins.int
-    MAX_RESPONSE_BYTES_FIELD_NUMBER: _builtins.int
-    PROTECTION_FIELD_NUMBER: _builtins.int
-    FULL_FIELD_NUMBER: _builtins.int
-    WRITER_ID_FIELD_NUMBER: _builtins.int
-    STALL_MS_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    snapshot_id: _builtins.str
-    repository: _builtins.str
-    rate_limit: _builtins.int
-    """Maximum bytes read per second; 0: no limit."""
-    max_response_bytes: _builtins.int
-    """The largest message that the caller accepts, in bytes. 0: 4 MiB. A manifest may need 24 MiB."""
-    full: _builtins.bool
-    """Read and upload all records, and share no object with other snapshots. See `SnapshotProgress.full`."""
-    writer_id: _builtins.str
-    """The name of the job in its notes in the repository. The packs since its first note are those of earlier attempts."""
-    stall_ms: _builtins.int
-    """After this time, a request to a repository in a directory is overdue. 0: ten minutes."""
-    @_builtins.property
-    def databases(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """Empty: all."""
-
-    @_builtins.property
-    def protection(self) -> Global___RepositoryProtection:
-        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
-
-    def __init__(
-        self,
-        *,
-        epoch: _builtins.int = ...,
-        snapshot_id: _builtins.str = ...,
-        repository: _builtins.str = ...,
-        databases: _abc.Iterable[_builtins.str] | None = ...,
-        rate_limit: _builtins.int = ...,
-        max_response_bytes: _builtins.int = ...,
-        protection: Global___RepositoryProtection | None = ...,
-        full: _builtins.bool = ...,
-        writer_id: _builtins.str = ...,
-        stall_ms: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["databases", b"databases", "epoch", b"epoch", "full", b"full", "max_response_bytes", b"max_response_bytes", "protection", b"protection", "rate_limit", b"rate_limit", "repository", b"repository", "snapshot_id", b"snapshot_id", "stall_ms", b"stall_ms", "writer_id", b"writer_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___TakeSnapshotRequest: _TypeAlias = TakeSnapshotRequest  # noqa: Y015
-
-@_typing.final
 class RepositoryWait(_message.Message):
     """A request to a repository that has not ended yet."""
 
@@ -1418,197 +1336,9 @@ class RepositoryWait(_message.Message):
 Global___RepositoryWait: _TypeAlias = RepositoryWait  # noqa: Y015
 
 @_typing.final
-class SnapshotProgress(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    class _Phase:
-        ValueType = _typing.NewType("ValueType", _builtins.int)
-        V: _TypeAlias = ValueType  # noqa: Y015
-
-    class _PhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[SnapshotProgress._Phase.ValueType], _builtins.type):
-        DESCRIPTOR: _descriptor.EnumDescriptor
-        PHASE_UNSPECIFIED: SnapshotProgress._Phase.ValueType  # 0
-        PHASE_SCANNING: SnapshotProgress._Phase.ValueType  # 1
-        PHASE_UPLOADING: SnapshotProgress._Phase.ValueType  # 2
-        PHASE_DONE: SnapshotProgress._Phase.ValueType  # 3
-
-    class Phase(_Phase, metaclass=_PhaseEnumTypeWrapper): ...
-    PHASE_UNSPECIFIED: SnapshotProgress.Phase.ValueType  # 0
-    PHASE_SCANNING: SnapshotProgress.Phase.ValueType  # 1
-    PHASE_UPLOADING: SnapshotProgress.Phase.ValueType  # 2
-    PHASE_DONE: SnapshotProgress.Phase.ValueType  # 3
-
-    PHASE_FIELD_NUMBER: _builtins.int
-    PAGES_TOTAL_FIELD_NUMBER: _builtins.int
-    PAGES_DONE_FIELD_NUMBER: _builtins.int
-    PAGES_REUSED_FIELD_NUMBER: _builtins.int
-    BYTES_READ_FIELD_NUMBER: _builtins.int
-    BYTES_UPLOADED_FIELD_NUMBER: _builtins.int
-    RECORDS_FIELD_NUMBER: _builtins.int
-    MANIFEST_DRAFT_FIELD_NUMBER: _builtins.int
-    BYTES_DOWNLOADED_FIELD_NUMBER: _builtins.int
-    DEFINITIONS_DIGEST_FIELD_NUMBER: _builtins.int
-    REPOSITORY_WAIT_FIELD_NUMBER: _builtins.int
-    PACKS_TOTAL_FIELD_NUMBER: _builtins.int
-    PACKS_DONE_FIELD_NUMBER: _builtins.int
-    phase: Global___SnapshotProgress.Phase.ValueType
-    pages_total: _builtins.int
-    pages_done: _builtins.int
-    pages_reused: _builtins.int
-    """Pages whose content was already in the repository."""
-    bytes_read: _builtins.int
-    bytes_uploaded: _builtins.int
-    records: _builtins.int
-    manifest_draft: _builtins.bytes
-    """Only with PHASE_DONE: the draft of the manifest. The owner of the lease publishes it."""
-    bytes_downloaded: _builtins.int
-    """Bytes of packs that the worker has fetched from the repository, mostly the signatures for deltas."""
-    definitions_digest: _builtins.str
-    """As in ContentIdProgress. Empty: the store has no checksums, so the other replicas must read their records."""
-    packs_total: _builtins.int
-    """Before the pages: the packs that failed attempts have left, and how many of their indexes the worker has read."""
-    packs_done: _builtins.int
-    @_builtins.property
-    def repository_wait(self) -> Global___RepositoryWait:
-        """While a request to the repository is pending, the worker reports that twice a second."""
-
-    def __init__(
-        self,
-        *,
-        phase: Global___SnapshotProgress.Phase.ValueType = ...,
-        pages_total: _builtins.int = ...,
-        pages_done: _builtins.int = ...,
-        pages_reused: _builtins.int = ...,
-        bytes_read: _builtins.int = ...,
-        bytes_uploaded: _builtins.int = ...,
-        records: _builtins.int = ...,
-        manifest_draft: _builtins.bytes = ...,
-        bytes_downloaded: _builtins.int = ...,
-        definitions_digest: _builtins.str = ...,
-        repository_wait: Global___RepositoryWait | None = ...,
-        packs_total: _builtins.int = ...,
-        packs_done: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["repository_wait", b"repository_wait"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_downloaded", b"bytes_downloaded", "bytes_read", b"bytes_read", "bytes_uploaded", b"bytes_uploaded", "definitions_digest", b"definitions_digest", "manifest_draft", b"manifest_draft", "packs_done", b"packs_done", "packs_total", b"packs_total", "pages_done", b"pages_done", "pages_reused", b"pages_reused", "pages_total", b"pages_total", "phase", b"phase", "records", b"records", "repository_wait", b"repository_wait"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___SnapshotProgress: _TypeAlias = SnapshotProgress  # noqa: Y015
-
-@_typing.final
-class CheckRepositoryRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    REPOSITORY_FIELD_NUMBER: _builtins.int
-    PROTECTION_FIELD_NUMBER: _builtins.int
-    repository: _builtins.str
-    """The address of the repository, which must exist."""
-    @_builtins.property
-    def protection(self) -> Global___RepositoryProtection:
-        """The node refuses a repository that differs from this. Missing: only the node's own key decides."""
-
-    def __init__(
-        self,
-        *,
-        repository: _builtins.str = ...,
-        protection: Global___RepositoryProtection | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["protection", b"protection", "repository", b"repository"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CheckRepositoryRequest: _TypeAlias = CheckRepositoryRequest  # noqa: Y015
-
-@_typing.final
-class CheckRepositoryResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___CheckRepositoryResponse: _TypeAlias = CheckRepositoryResponse  # noqa: Y015
-
-@_typing.final
-class DeleteCheckpointRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    EPOCH_FIELD_NUMBER: _builtins.int
-    epoch: _builtins.int
-    def __init__(
-        self,
-        *,
-        epoch: _builtins.int = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["epoch", b"epoch"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DeleteCheckpointRequest: _TypeAlias = DeleteCheckpointRequest  # noqa: Y015
-
-@_typing.final
-class DeleteCheckpointResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___DeleteCheckpointResponse: _TypeAlias = DeleteCheckpointResponse  # noqa: Y015
-
-@_typing.final
-class PrepareRestoreRequest(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    CLUSTER_ID_FIELD_NUMBER: _builtins.int
-    cluster_id: _builtins.str
-    """The id of the new cluster."""
-    def __init__(
-        self,
-        *,
-        cluster_id: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PrepareRestoreRequest: _TypeAlias = PrepareRestoreRequest  # noqa: Y015
-
-@_typing.final
-class PrepareRestoreResponse(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PrepareRestoreResponse: _TypeAlias = PrepareRestoreResponse  # noqa: Y015
-
-@_typing.final
 class RestoreNodeRequest(_message.Message):
+    """What a coordinator asks one node to restore. The node reports it afterwards, in `NodeStatus.restored_by`."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
@@ -1808,3 +1538,56 @@ class RestoreProgress(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RestoreProgress: _TypeAlias = RestoreProgress  # noqa: Y015
+
+@_typing.final
+class GetRequestRateRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.int
+    """How many seconds to look back. A node remembers one hour."""
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetRequestRateRequest: _TypeAlias = GetRequestRateRequest  # noqa: Y015
+
+@_typing.final
+class RequestRate(_message.Message):
+    """The requests that clients have sent to the service Records of one node, in each complete second, the oldest second
+    first. Both lists have the same length. They are shorter than requested if the node has started since then.
+    Each part of a combined call is one request. Refused requests and the coordinators' own requests do not count.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    READS_FIELD_NUMBER: _builtins.int
+    WRITES_FIELD_NUMBER: _builtins.int
+    AGE_MS_FIELD_NUMBER: _builtins.int
+    age_ms: _builtins.int
+    """How long ago the last of these seconds ended. With it, a caller can compare nodes whose clocks differ."""
+    @_builtins.property
+    def reads(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def writes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        reads: _abc.Iterable[_builtins.int] | None = ...,
+        writes: _abc.Iterable[_builtins.int] | None = ...,
+        age_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_ms", b"age_ms", "reads", b"reads", "writes", b"writes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RequestRate: _TypeAlias = RequestRate  # noqa: Y015

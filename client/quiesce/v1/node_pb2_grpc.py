@@ -3,9 +3,7 @@
 import grpc
 import warnings
 
-from quiesce.v1 import latency_pb2 as quiesce_dot_v1_dot_latency__pb2
 from quiesce.v1 import node_pb2 as quiesce_dot_v1_dot_node__pb2
-from quiesce.v1 import verify_pb2 as quiesce_dot_v1_dot_verify__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
 GRPC_VERSION = grpc.__version__
@@ -28,12 +26,11 @@ if _version_not_supported:
 
 
 class NodeStub:
-    """One node: its state, the members, leases, checkpoints, snapshots and restores. Offered by every node, also while it
-    is drained. The comments name the methods that only the leader accepts. A message to the client has at most 4 MiB,
-    unless the request allows more.
+    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
+    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
 
-    Clients need GetStatus and ListMembers, and administrators the methods that change members. Leases, checkpoints and
-    snapshots are for coordinators.
+    Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
+    members, and drain a node for maintenance by acquiring a lease on it.
     """
 
     def __init__(self, channel):
@@ -107,70 +104,24 @@ class NodeStub:
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.FromString,
                 _registered_method=True)
-        self.Checkpoint = channel.unary_unary(
-                '/quiesce.v1.Node/Checkpoint',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.CheckpointRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.CheckpointPosition.FromString,
-                _registered_method=True)
-        self.CheckRepository = channel.unary_unary(
-                '/quiesce.v1.Node/CheckRepository',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.CheckRepositoryRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.CheckRepositoryResponse.FromString,
-                _registered_method=True)
-        self.TakeSnapshot = channel.unary_stream(
-                '/quiesce.v1.Node/TakeSnapshot',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.TakeSnapshotRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.SnapshotProgress.FromString,
-                _registered_method=True)
-        self.DeleteCheckpoint = channel.unary_unary(
-                '/quiesce.v1.Node/DeleteCheckpoint',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointResponse.FromString,
-                _registered_method=True)
         self.ReleaseSpace = channel.unary_unary(
                 '/quiesce.v1.Node/ReleaseSpace',
                 request_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceResponse.FromString,
                 _registered_method=True)
-        self.ComputeContentId = channel.unary_stream(
-                '/quiesce.v1.Node/ComputeContentId',
-                request_serializer=quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_verify__pb2.ContentIdProgress.FromString,
-                _registered_method=True)
-        self.RecordVerification = channel.unary_unary(
-                '/quiesce.v1.Node/RecordVerification',
-                request_serializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationResponse.FromString,
-                _registered_method=True)
-        self.GetClientLatency = channel.unary_unary(
-                '/quiesce.v1.Node/GetClientLatency',
-                request_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.FromString,
-                _registered_method=True)
         self.GetRequestRate = channel.unary_unary(
                 '/quiesce.v1.Node/GetRequestRate',
-                request_serializer=quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_latency__pb2.RequestRate.FromString,
-                _registered_method=True)
-        self.PrepareRestore = channel.unary_unary(
-                '/quiesce.v1.Node/PrepareRestore',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreResponse.FromString,
-                _registered_method=True)
-        self.Restore = channel.unary_stream(
-                '/quiesce.v1.Node/Restore',
-                request_serializer=quiesce_dot_v1_dot_node__pb2.RestoreNodeRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
+                request_serializer=quiesce_dot_v1_dot_node__pb2.GetRequestRateRequest.SerializeToString,
+                response_deserializer=quiesce_dot_v1_dot_node__pb2.RequestRate.FromString,
                 _registered_method=True)
 
 
 class NodeServicer:
-    """One node: its state, the members, leases, checkpoints, snapshots and restores. Offered by every node, also while it
-    is drained. The comments name the methods that only the leader accepts. A message to the client has at most 4 MiB,
-    unless the request allows more.
+    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
+    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
 
-    Clients need GetStatus and ListMembers, and administrators the methods that change members. Leases, checkpoints and
-    snapshots are for coordinators.
+    Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
+    members, and drain a node for maintenance by acquiring a lease on it.
     """
 
     def GetStatus(self, request, context):
@@ -248,8 +199,8 @@ class NodeServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AcquireLease(self, request, context):
-        """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
-        `keep_serving` is set.
+        """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
+        ends, unless `keep_serving` is set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -269,37 +220,6 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def Checkpoint(self, request, context):
-        """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-        at exactly this log position.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def CheckRepository(self, request, context):
-        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-        REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def TakeSnapshot(self, request, context):
-        """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-        call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def DeleteCheckpoint(self, request, context):
-        """Only on the node with the lease. Removes the checkpoint of an epoch.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def ReleaseSpace(self, request, context):
         """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`.
         """
@@ -307,46 +227,8 @@ class NodeServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
-    def ComputeContentId(self, request, context):
-        """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-        suffice. If the call is cancelled, the worker stops.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def RecordVerification(self, request, context):
-        """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-        if no voter would be left to serve reads.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def GetClientLatency(self, request, context):
-        """Returns the latencies of client calls on this node in the last seconds.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
     def GetRequestRate(self, request, context):
         """Returns how many requests of clients this node has served in each of the last seconds.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def PrepareRestore(self, request, context):
-        """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-        not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Restore(self, request, context):
-        """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -420,60 +302,15 @@ def add_NodeServicer_to_server(servicer, server):
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseLeaseResponse.SerializeToString,
             ),
-            'Checkpoint': grpc.unary_unary_rpc_method_handler(
-                    servicer.Checkpoint,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.CheckpointRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.CheckpointPosition.SerializeToString,
-            ),
-            'CheckRepository': grpc.unary_unary_rpc_method_handler(
-                    servicer.CheckRepository,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.CheckRepositoryRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.CheckRepositoryResponse.SerializeToString,
-            ),
-            'TakeSnapshot': grpc.unary_stream_rpc_method_handler(
-                    servicer.TakeSnapshot,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.TakeSnapshotRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.SnapshotProgress.SerializeToString,
-            ),
-            'DeleteCheckpoint': grpc.unary_unary_rpc_method_handler(
-                    servicer.DeleteCheckpoint,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.DeleteCheckpointResponse.SerializeToString,
-            ),
             'ReleaseSpace': grpc.unary_unary_rpc_method_handler(
                     servicer.ReleaseSpace,
                     request_deserializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_node__pb2.ReleaseSpaceResponse.SerializeToString,
             ),
-            'ComputeContentId': grpc.unary_stream_rpc_method_handler(
-                    servicer.ComputeContentId,
-                    request_deserializer=quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_verify__pb2.ContentIdProgress.SerializeToString,
-            ),
-            'RecordVerification': grpc.unary_unary_rpc_method_handler(
-                    servicer.RecordVerification,
-                    request_deserializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_verify__pb2.RecordVerificationResponse.SerializeToString,
-            ),
-            'GetClientLatency': grpc.unary_unary_rpc_method_handler(
-                    servicer.GetClientLatency,
-                    request_deserializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.SerializeToString,
-            ),
             'GetRequestRate': grpc.unary_unary_rpc_method_handler(
                     servicer.GetRequestRate,
-                    request_deserializer=quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_latency__pb2.RequestRate.SerializeToString,
-            ),
-            'PrepareRestore': grpc.unary_unary_rpc_method_handler(
-                    servicer.PrepareRestore,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.PrepareRestoreResponse.SerializeToString,
-            ),
-            'Restore': grpc.unary_stream_rpc_method_handler(
-                    servicer.Restore,
-                    request_deserializer=quiesce_dot_v1_dot_node__pb2.RestoreNodeRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_node__pb2.RestoreProgress.SerializeToString,
+                    request_deserializer=quiesce_dot_v1_dot_node__pb2.GetRequestRateRequest.FromString,
+                    response_serializer=quiesce_dot_v1_dot_node__pb2.RequestRate.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -484,12 +321,11 @@ def add_NodeServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Node:
-    """One node: its state, the members, leases, checkpoints, snapshots and restores. Offered by every node, also while it
-    is drained. The comments name the methods that only the leader accepts. A message to the client has at most 4 MiB,
-    unless the request allows more.
+    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
+    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
 
-    Clients need GetStatus and ListMembers, and administrators the methods that change members. Leases, checkpoints and
-    snapshots are for coordinators.
+    Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
+    members, and drain a node for maintenance by acquiring a lease on it.
     """
 
     @staticmethod
@@ -844,114 +680,6 @@ class Node:
             _registered_method=True)
 
     @staticmethod
-    def Checkpoint(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/Checkpoint',
-            quiesce_dot_v1_dot_node__pb2.CheckpointRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.CheckpointPosition.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def CheckRepository(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/CheckRepository',
-            quiesce_dot_v1_dot_node__pb2.CheckRepositoryRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.CheckRepositoryResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def TakeSnapshot(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/quiesce.v1.Node/TakeSnapshot',
-            quiesce_dot_v1_dot_node__pb2.TakeSnapshotRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.SnapshotProgress.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def DeleteCheckpoint(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/DeleteCheckpoint',
-            quiesce_dot_v1_dot_node__pb2.DeleteCheckpointRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.DeleteCheckpointResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def ReleaseSpace(request,
             target,
             options=(),
@@ -979,87 +707,6 @@ class Node:
             _registered_method=True)
 
     @staticmethod
-    def ComputeContentId(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/quiesce.v1.Node/ComputeContentId',
-            quiesce_dot_v1_dot_verify__pb2.ComputeContentIdRequest.SerializeToString,
-            quiesce_dot_v1_dot_verify__pb2.ContentIdProgress.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def RecordVerification(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/RecordVerification',
-            quiesce_dot_v1_dot_verify__pb2.RecordVerificationRequest.SerializeToString,
-            quiesce_dot_v1_dot_verify__pb2.RecordVerificationResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def GetClientLatency(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/GetClientLatency',
-            quiesce_dot_v1_dot_latency__pb2.GetClientLatencyRequest.SerializeToString,
-            quiesce_dot_v1_dot_latency__pb2.GetClientLatencyResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
     def GetRequestRate(request,
             target,
             options=(),
@@ -1074,62 +721,8 @@ class Node:
             request,
             target,
             '/quiesce.v1.Node/GetRequestRate',
-            quiesce_dot_v1_dot_latency__pb2.GetRequestRateRequest.SerializeToString,
-            quiesce_dot_v1_dot_latency__pb2.RequestRate.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def PrepareRestore(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Node/PrepareRestore',
-            quiesce_dot_v1_dot_node__pb2.PrepareRestoreRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.PrepareRestoreResponse.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Restore(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_stream(
-            request,
-            target,
-            '/quiesce.v1.Node/Restore',
-            quiesce_dot_v1_dot_node__pb2.RestoreNodeRequest.SerializeToString,
-            quiesce_dot_v1_dot_node__pb2.RestoreProgress.FromString,
+            quiesce_dot_v1_dot_node__pb2.GetRequestRateRequest.SerializeToString,
+            quiesce_dot_v1_dot_node__pb2.RequestRate.FromString,
             options,
             channel_credentials,
             insecure,

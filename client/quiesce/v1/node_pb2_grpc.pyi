@@ -5,9 +5,7 @@ isort:skip_file
 
 from collections import abc as _abc
 from grpc import aio as _aio
-from quiesce.v1 import latency_pb2 as _latency_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
-from quiesce.v1 import verify_pb2 as _verify_pb2
 import abc as _abc_1
 import grpc as _grpc
 import sys
@@ -29,12 +27,11 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class NodeStub:
-    """One node: its state, the members, leases, checkpoints, snapshots and restores. Offered by every node, also while it
-    is drained. The comments name the methods that only the leader accepts. A message to the client has at most 4 MiB,
-    unless the request allows more.
+    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
+    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
 
-    Clients need GetStatus and ListMembers, and administrators the methods that change members. Leases, checkpoints and
-    snapshots are for coordinators.
+    Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
+    members, and drain a node for maintenance by acquiring a lease on it.
     """
 
     @_typing.overload
@@ -70,56 +67,25 @@ class NodeStub:
     HoldLevel: _grpc.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]
     """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
     AcquireLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]
-    """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
-    `keep_serving` is set.
+    """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
+    ends, unless `keep_serving` is set.
     """
     RenewLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]
     """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
     ReleaseLease: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]
     """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
-    Checkpoint: _grpc.UnaryUnaryMultiCallable[_node_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]
-    """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-    at exactly this log position.
-    """
-    CheckRepository: _grpc.UnaryUnaryMultiCallable[_node_pb2.CheckRepositoryRequest, _node_pb2.CheckRepositoryResponse]
-    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-    REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
-    """
-    TakeSnapshot: _grpc.UnaryStreamMultiCallable[_node_pb2.TakeSnapshotRequest, _node_pb2.SnapshotProgress]
-    """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-    call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
-    """
-    DeleteCheckpoint: _grpc.UnaryUnaryMultiCallable[_node_pb2.DeleteCheckpointRequest, _node_pb2.DeleteCheckpointResponse]
-    """Only on the node with the lease. Removes the checkpoint of an epoch."""
     ReleaseSpace: _grpc.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]
     """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
-    ComputeContentId: _grpc.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]
-    """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-    suffice. If the call is cancelled, the worker stops.
-    """
-    RecordVerification: _grpc.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]
-    """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-    if no voter would be left to serve reads.
-    """
-    GetClientLatency: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]
-    """Returns the latencies of client calls on this node in the last seconds."""
-    GetRequestRate: _grpc.UnaryUnaryMultiCallable[_latency_pb2.GetRequestRateRequest, _latency_pb2.RequestRate]
+    GetRequestRate: _grpc.UnaryUnaryMultiCallable[_node_pb2.GetRequestRateRequest, _node_pb2.RequestRate]
     """Returns how many requests of clients this node has served in each of the last seconds."""
-    PrepareRestore: _grpc.UnaryUnaryMultiCallable[_node_pb2.PrepareRestoreRequest, _node_pb2.PrepareRestoreResponse]
-    """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-    not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
-    """
-    Restore: _grpc.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]
-    """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
 @_typing.type_check_only
 class NodeAsyncStub(NodeStub):
-    """One node: its state, the members, leases, checkpoints, snapshots and restores. Offered by every node, also while it
-    is drained. The comments name the methods that only the leader accepts. A message to the client has at most 4 MiB,
-    unless the request allows more.
+    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
+    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
 
-    Clients need GetStatus and ListMembers, and administrators the methods that change members. Leases, checkpoints and
-    snapshots are for coordinators.
+    Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
+    members, and drain a node for maintenance by acquiring a lease on it.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -152,55 +118,24 @@ class NodeAsyncStub(NodeStub):
     HoldLevel: _aio.UnaryUnaryMultiCallable[_node_pb2.HoldLevelRequest, _node_pb2.ClusterLevel]  # type: ignore[assignment]
     """Only on the leader. Holds the level of the cluster, or lets it rise again. See docs/guide/upgrades.md."""
     AcquireLease: _aio.UnaryUnaryMultiCallable[_node_pb2.AcquireLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
-    """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
-    `keep_serving` is set.
+    """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
+    ends, unless `keep_serving` is set.
     """
     RenewLease: _aio.UnaryUnaryMultiCallable[_node_pb2.RenewLeaseRequest, _node_pb2.ReplicaLease]  # type: ignore[assignment]
     """Only on the leader. Refused with LEASE_LOST if the lease with this epoch has ended."""
     ReleaseLease: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseLeaseRequest, _node_pb2.ReleaseLeaseResponse]  # type: ignore[assignment]
     """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
-    Checkpoint: _aio.UnaryUnaryMultiCallable[_node_pb2.CheckpointRequest, _node_pb2.CheckpointPosition]  # type: ignore[assignment]
-    """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-    at exactly this log position.
-    """
-    CheckRepository: _aio.UnaryUnaryMultiCallable[_node_pb2.CheckRepositoryRequest, _node_pb2.CheckRepositoryResponse]  # type: ignore[assignment]
-    """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-    REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
-    """
-    TakeSnapshot: _aio.UnaryStreamMultiCallable[_node_pb2.TakeSnapshotRequest, _node_pb2.SnapshotProgress]  # type: ignore[assignment]
-    """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-    call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
-    """
-    DeleteCheckpoint: _aio.UnaryUnaryMultiCallable[_node_pb2.DeleteCheckpointRequest, _node_pb2.DeleteCheckpointResponse]  # type: ignore[assignment]
-    """Only on the node with the lease. Removes the checkpoint of an epoch."""
     ReleaseSpace: _aio.UnaryUnaryMultiCallable[_node_pb2.ReleaseSpaceRequest, _node_pb2.ReleaseSpaceResponse]  # type: ignore[assignment]
     """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
-    ComputeContentId: _aio.UnaryStreamMultiCallable[_verify_pb2.ComputeContentIdRequest, _verify_pb2.ContentIdProgress]  # type: ignore[assignment]
-    """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-    suffice. If the call is cancelled, the worker stops.
-    """
-    RecordVerification: _aio.UnaryUnaryMultiCallable[_verify_pb2.RecordVerificationRequest, _verify_pb2.RecordVerificationResponse]  # type: ignore[assignment]
-    """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-    if no voter would be left to serve reads.
-    """
-    GetClientLatency: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetClientLatencyRequest, _latency_pb2.GetClientLatencyResponse]  # type: ignore[assignment]
-    """Returns the latencies of client calls on this node in the last seconds."""
-    GetRequestRate: _aio.UnaryUnaryMultiCallable[_latency_pb2.GetRequestRateRequest, _latency_pb2.RequestRate]  # type: ignore[assignment]
+    GetRequestRate: _aio.UnaryUnaryMultiCallable[_node_pb2.GetRequestRateRequest, _node_pb2.RequestRate]  # type: ignore[assignment]
     """Returns how many requests of clients this node has served in each of the last seconds."""
-    PrepareRestore: _aio.UnaryUnaryMultiCallable[_node_pb2.PrepareRestoreRequest, _node_pb2.PrepareRestoreResponse]  # type: ignore[assignment]
-    """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-    not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
-    """
-    Restore: _aio.UnaryStreamMultiCallable[_node_pb2.RestoreNodeRequest, _node_pb2.RestoreProgress]  # type: ignore[assignment]
-    """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
 class NodeServicer(metaclass=_abc_1.ABCMeta):
-    """One node: its state, the members, leases, checkpoints, snapshots and restores. Offered by every node, also while it
-    is drained. The comments name the methods that only the leader accepts. A message to the client has at most 4 MiB,
-    unless the request allows more.
+    """The state of one node, and the members of its cluster. Offered by every node, also while it is drained. The comments
+    name the methods that only the leader accepts. A message to the client has at most 4 MiB.
 
-    Clients need GetStatus and ListMembers, and administrators the methods that change members. Leases, checkpoints and
-    snapshots are for coordinators.
+    Applications need only GetStatus, ListMembers and WatchDrain. The other methods are for operators, who change the
+    members, and drain a node for maintenance by acquiring a lease on it.
     """
 
     @_abc_1.abstractmethod
@@ -297,8 +232,8 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         request: _node_pb2.AcquireLeaseRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_node_pb2.ReplicaLease, _abc.Awaitable[_node_pb2.ReplicaLease]]:
-        """Only on the leader. Grants a lease on one node, for a backup. The node is drained until the lease ends, unless
-        `keep_serving` is set.
+        """Only on the leader. Grants a lease on one node, for maintenance or a backup. The node is drained until the lease
+        ends, unless `keep_serving` is set.
         """
 
     @_abc_1.abstractmethod
@@ -318,44 +253,6 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         """Only on the leader. Releases a lease. It is no error if the lease has already ended."""
 
     @_abc_1.abstractmethod
-    def Checkpoint(
-        self,
-        request: _node_pb2.CheckpointRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_node_pb2.CheckpointPosition, _abc.Awaitable[_node_pb2.CheckpointPosition]]:
-        """Only on the leader. Writes a checkpoint command to the log. The node with the lease takes a checkpoint of its store
-        at exactly this log position.
-        """
-
-    @_abc_1.abstractmethod
-    def CheckRepository(
-        self,
-        request: _node_pb2.CheckRepositoryRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_node_pb2.CheckRepositoryResponse, _abc.Awaitable[_node_pb2.CheckRepositoryResponse]]:
-        """Checks that this node can write to a repository. Refused with NODE_CANNOT_WRITE otherwise, or with
-        REPOSITORY_UNREACHABLE if the repository does not answer this node at the moment.
-        """
-
-    @_abc_1.abstractmethod
-    def TakeSnapshot(
-        self,
-        request: _node_pb2.TakeSnapshotRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_node_pb2.SnapshotProgress], _abc.AsyncIterator[_node_pb2.SnapshotProgress]]:
-        """Only on the node with the lease. Starts the worker that uploads the checkpoint, and streams its progress. If the
-        call is cancelled, the worker stops. The last message has the manifest, and may take up to 24 MiB.
-        """
-
-    @_abc_1.abstractmethod
-    def DeleteCheckpoint(
-        self,
-        request: _node_pb2.DeleteCheckpointRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_node_pb2.DeleteCheckpointResponse, _abc.Awaitable[_node_pb2.DeleteCheckpointResponse]]:
-        """Only on the node with the lease. Removes the checkpoint of an epoch."""
-
-    @_abc_1.abstractmethod
     def ReleaseSpace(
         self,
         request: _node_pb2.ReleaseSpaceRequest,
@@ -364,57 +261,11 @@ class NodeServicer(metaclass=_abc_1.ABCMeta):
         """Ends the views and removes the checkpoints that hold space on this node; see `DiskSpace.holders`."""
 
     @_abc_1.abstractmethod
-    def ComputeContentId(
-        self,
-        request: _verify_pb2.ComputeContentIdRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_verify_pb2.ContentIdProgress], _abc.AsyncIterator[_verify_pb2.ContentIdProgress]]:
-        """Verification: returns the digests of this node's checkpoint of an epoch, and computes its content id if they do not
-        suffice. If the call is cancelled, the worker stops.
-        """
-
-    @_abc_1.abstractmethod
-    def RecordVerification(
-        self,
-        request: _verify_pb2.RecordVerificationRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_verify_pb2.RecordVerificationResponse, _abc.Awaitable[_verify_pb2.RecordVerificationResponse]]:
-        """Only on the leader. Records which replicas differ from the majority. Refused with CLUSTER_DEGRADED
-        if no voter would be left to serve reads.
-        """
-
-    @_abc_1.abstractmethod
-    def GetClientLatency(
-        self,
-        request: _latency_pb2.GetClientLatencyRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_latency_pb2.GetClientLatencyResponse, _abc.Awaitable[_latency_pb2.GetClientLatencyResponse]]:
-        """Returns the latencies of client calls on this node in the last seconds."""
-
-    @_abc_1.abstractmethod
     def GetRequestRate(
         self,
-        request: _latency_pb2.GetRequestRateRequest,
+        request: _node_pb2.GetRequestRateRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_latency_pb2.RequestRate, _abc.Awaitable[_latency_pb2.RequestRate]]:
+    ) -> _typing.Union[_node_pb2.RequestRate, _abc.Awaitable[_node_pb2.RequestRate]]:
         """Returns how many requests of clients this node has served in each of the last seconds."""
-
-    @_abc_1.abstractmethod
-    def PrepareRestore(
-        self,
-        request: _node_pb2.PrepareRestoreRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_node_pb2.PrepareRestoreResponse, _abc.Awaitable[_node_pb2.PrepareRestoreResponse]]:
-        """Only on a node that waits for a restore. Records durably that the node will be a member of a new cluster, and has
-        not taken part in it yet. So the node may finish its restore after the other members have formed the cluster.
-        """
-
-    @_abc_1.abstractmethod
-    def Restore(
-        self,
-        request: _node_pb2.RestoreNodeRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_abc.Iterator[_node_pb2.RestoreProgress], _abc.AsyncIterator[_node_pb2.RestoreProgress]]:
-        """Only on a node that waits for a restore. Loads a snapshot. Then the node starts as a member of the new cluster."""
 
 def add_NodeServicer_to_server(servicer: NodeServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

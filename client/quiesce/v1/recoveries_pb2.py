@@ -27,18 +27,18 @@ from quiesce.v1 import jobs_pb2 as quiesce_dot_v1_dot_jobs__pb2
 from quiesce.v1 import recovery_job_pb2 as quiesce_dot_v1_dot_recovery__job__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/recoveries.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/jobs.proto\x1a\x1dquiesce/v1/recovery_job.proto\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent2\xa1\x01\n\nRecoveries\x12\x45\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x08\x30\x01\x12L\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x07\x90\x02\x01\xc8\xa5\x19\x08(\x01\x30\x01\x42\x35\n\nquiesce.v1B\x0fRecoveriesProtoP\x01Z\x14quiesce/v1;quiescev1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x1bquiesce/v1/recoveries.proto\x12\nquiesce.v1\x1a\x17quiesce/v1/access.proto\x1a\x15quiesce/v1/jobs.proto\x1a\x1dquiesce/v1/recovery_job.proto\"\x8c\x01\n\rUploadRequest\x12\x32\n\x06header\x18\x01 \x01(\x0b\x32 .quiesce.v1.UploadRequest.HeaderH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x1a/\n\x06Header\x12\x11\n\tfile_name\x18\x01 \x01(\t\x12\x12\n\npassphrase\x18\x02 \x01(\tB\x06\n\x04part\"B\n\x0eUploadResponse\x12\x12\n\x08received\x18\x01 \x01(\x04H\x00\x12\x13\n\tupload_id\x18\x02 \x01(\tH\x00\x42\x07\n\x05\x65vent2\xa5\x01\n\nRecoveries\x12\x45\n\x03Run\x12\x1a.quiesce.v1.RecoverRequest\x1a\x17.quiesce.v1.JobProgress\"\x07\x90\x02\x02\xc8\xa5\x19\x08\x30\x01\x12P\n\x06Upload\x12\x19.quiesce.v1.UploadRequest\x1a\x1a.quiesce.v1.UploadResponse\"\x0b\x90\x02\x02\xc8\xa5\x19\x08\xe0\xa5\x19\x01(\x01\x30\x01\x42\x41\n\nquiesce.v1B\x0fRecoveriesProtoP\x01Z example.com/quiesce/v1;quiescev1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quiesce.v1.recoveries_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
-  _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\017RecoveriesProtoP\001Z\024quiesce/v1;quiescev1'
+  _globals['DESCRIPTOR']._serialized_options = b'\n\nquiesce.v1B\017RecoveriesProtoP\001Z example.com/quiesce/v1;quiescev1'
   _globals['_RECOVERIES'].methods_by_name['Run']._loaded_options = None
   _globals['_RECOVERIES'].methods_by_name['Run']._serialized_options = b'\220\002\002\310\245\031\010'
   _globals['_RECOVERIES'].methods_by_name['Upload']._loaded_options = None
-  _globals['_RECOVERIES'].methods_by_name['Upload']._serialized_options = b'\220\002\001\310\245\031\010'
+  _globals['_RECOVERIES'].methods_by_name['Upload']._serialized_options = b'\220\002\002\310\245\031\010\340\245\031\001'
   _globals['_UPLOADREQUEST']._serialized_start=123
   _globals['_UPLOADREQUEST']._serialized_end=263
   _globals['_UPLOADREQUEST_HEADER']._serialized_start=208
@@ -46,5 +46,5 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UPLOADRESPONSE']._serialized_start=265
   _globals['_UPLOADRESPONSE']._serialized_end=331
   _globals['_RECOVERIES']._serialized_start=334
-  _globals['_RECOVERIES']._serialized_end=495
+  _globals['_RECOVERIES']._serialized_end=499
 # @@protoc_insertion_point(module_scope)

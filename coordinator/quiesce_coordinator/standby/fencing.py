@@ -14,9 +14,10 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import RepositoryFull, RepositoryMissing, RepositoryUnusable
+from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.rpc.tls import read_file
-from quiesce.v1.changes_pb2 import ChangeRoleRequest, StandbySource
+from quiesce.v1.changes_pb2 import StandbySource
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.policies.timetable import RunRetry

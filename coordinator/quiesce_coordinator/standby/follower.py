@@ -16,9 +16,10 @@ from typing import TypeVar
 import msgspec
 
 from quiesce import reasons
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
-from quiesce.v1.changes_pb2 import ApplyChangesRequest, ArchiveCursor, Change, WatchResponse
+from quiesce.v1.changes_pb2 import ArchiveCursor, Change, WatchResponse
 from quiesce_coordinator.repositories.waiting import describe_outage, wait_for_repositories
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit

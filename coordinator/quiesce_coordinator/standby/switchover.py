@@ -16,9 +16,10 @@ from itertools import islice
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.indexing import plan_index
+from quiesce.internal.v1.change_log_pb2 import ChangeRoleRequest
 from quiesce.records.changes import ChangePosition, WatchToken, format_statement_id
 from quiesce.v1 import changes_pb2, standby_pb2
-from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, ChangeRoleRequest, Replication
+from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, Database
 from quiesce.v1.standby_pb2 import (
     CancelDemotionRequest,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
+from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
 
 
 def impact_to_json(impact: ClientImpact) -> dict[str, Any]:

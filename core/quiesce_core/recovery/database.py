@@ -14,16 +14,15 @@ from collections.abc import Iterator, Sequence
 
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
+from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import (
     Database,
     DatabaseState,
     IndexDefinition,
     PreserveSection,
-    PublishRecoveredRequest,
     RecordCluster,
     SchemaChange,
-    SetKeyOwnersRequest,
     UsedIds,
 )
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport

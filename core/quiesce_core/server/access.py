@@ -491,7 +491,7 @@ class MethodAccess:
             self._authorizer.audit.count_refusal(entry)
 
     def _build_audit_entry(self, context: Context, user: str, subject: Mapping[str, str] | None) -> AuditEntry:
-        call = self._method.removeprefix("/quiesce.v1.")
+        call = self._method.rpartition(".")[2]
         return AuditEntry(user=user, source=format_source(context), call=call, subject=subject, count=1)
 
     def wrap_with_audit(self, handler: Callable[..., Any]) -> Callable[..., Any]:

@@ -20,9 +20,10 @@ from dataclasses import dataclass
 import structlog
 
 from quiesce.errors import DeadlineExceeded, OutcomeUnknown
+from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
 from quiesce.limits import AUDIT_PENDING_ENTRIES, AUDIT_REPEAT_S, AUDIT_SOURCES
 from quiesce.text import clock_ms
-from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AppendAuditEntriesRequest, AuditEntry
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AuditEntry
 
 # The results of entries that stand for calls without details.
 NOT_RECORDED, REFUSED = "NOT_RECORDED", "REFUSED"

@@ -10,31 +10,24 @@ from quiesce.addresses import to_client_address
 from quiesce.client import AsyncClient
 from quiesce.client.admin import AsyncAdmin
 from quiesce.client.calls import CallDispatcher
-from quiesce.records.changes import ChangePosition, WatchToken
-from quiesce.rpc import methods_pb2 as rpc
-from quiesce.rpc.credentials import Credentials
-from quiesce.rpc.method import ResponseT, RpcCall
-from quiesce.v1 import node_pb2
-from quiesce.v1.audit_pb2 import AppendAuditEntriesRequest
-from quiesce.v1.changes_pb2 import (
-    ApplyChangesRequest,
-    ChangeLogStatus,
-    ChangeRoleRequest,
-    GetChangeLogResponse,
-    Replication,
-    WatchRequest,
-    WatchResponse,
-)
-from quiesce.v1.databases_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
-from quiesce.v1.latency_pb2 import GetClientLatencyResponse
-from quiesce.v1.node_pb2 import (
-    CheckpointPosition,
-    RestoreNodeRequest,
-    RestoreProgress,
+from quiesce.internal import methods_pb2 as internal_rpc
+from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest, GetChangeLogResponse
+from quiesce.internal.v1.checkpoints_pb2 import (
+    ComputeContentIdRequest,
+    ContentIdProgress,
+    GetClientLatencyResponse,
+    RecordVerificationRequest,
     SnapshotProgress,
     TakeSnapshotRequest,
 )
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress, RecordVerificationRequest
+from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.rpc.credentials import Credentials
+from quiesce.rpc.method import ResponseT, RpcCall
+from quiesce.v1 import node_pb2
+from quiesce.v1.changes_pb2 import ChangeLogStatus, Replication, WatchRequest, WatchResponse
+from quiesce.v1.node_pb2 import CheckpointPosition, RestoreNodeRequest, RestoreProgress
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_core.server.majority import MajorityReader
 
@@ -73,11 +66,11 @@ class DaemonAdmin(AsyncAdmin):
             LeaseLost: the lease of this epoch has ended.
             OutcomeUnknown: the answer was lost, so the log position is unknown.
         """
-        return await self._calls.call_leader(rpc.Node.Checkpoint(epoch=epoch, verify=verify))
+        return await self._calls.call_leader(internal_rpc.Checkpoints.Checkpoint(epoch=epoch, verify=verify))
 
     async def delete_checkpoint(self, node_id: int, epoch: int) -> None:
         """Remove a checkpoint from a node."""
-        await self._call_node(node_id, rpc.Node.DeleteCheckpoint(epoch=epoch))
+        await self._call_node(node_id, internal_rpc.Checkpoints.DeleteCheckpoint(epoch=epoch))
 
     async def check_repository(
         self,
@@ -93,7 +86,7 @@ class DaemonAdmin(AsyncAdmin):
             NodeCannotWrite: it cannot. The error says why.
         """
         await self._call_node(
-            node_id, rpc.Node.CheckRepository(repository=repository, protection=protection), timeout_s
+            node_id, internal_rpc.Checkpoints.CheckRepository(repository=repository, protection=protection), timeout_s
         )
 
     def take_snapshot(
@@ -106,7 +99,7 @@ class DaemonAdmin(AsyncAdmin):
             request: what to write, and the target repository.
             idle_s: the maximum number of seconds between two answers.
         """
-        return self._stream_from_node(node_id, rpc.Node.TakeSnapshot.with_request(request), idle_s)
+        return self._stream_from_node(node_id, internal_rpc.Checkpoints.TakeSnapshot.with_request(request), idle_s)
 
     def compute_content_id(
         self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = STREAM_IDLE_S
@@ -120,7 +113,7 @@ class DaemonAdmin(AsyncAdmin):
             request: the epoch of the checkpoint, and whether its digests suffice.
             idle_s: the maximum number of seconds between two answers.
         """
-        return self._stream_from_node(node_id, rpc.Node.ComputeContentId.with_request(request), idle_s)
+        return self._stream_from_node(node_id, internal_rpc.Checkpoints.ComputeContentId.with_request(request), idle_s)
 
     async def record_verification(self, request: RecordVerificationRequest) -> None:
         """Record which replicas differ from the majority. They stop serving reads.
@@ -128,7 +121,7 @@ class DaemonAdmin(AsyncAdmin):
         Raises:
             ClusterDegraded: no voter would be left to serve reads.
         """
-        await self._calls.call_leader(rpc.Node.RecordVerification.with_request(request))
+        await self._calls.call_leader(internal_rpc.Checkpoints.RecordVerification.with_request(request))
 
     async def get_client_latency(
         self, node_id: int, *, since: int = 0, timeout_s: float = 2.0
@@ -137,23 +130,23 @@ class DaemonAdmin(AsyncAdmin):
 
         `since` is `second` of an earlier answer. Only the seconds after it are included.
         """
-        return await self._call_node(node_id, rpc.Node.GetClientLatency(since=since), timeout_s)
+        return await self._call_node(node_id, internal_rpc.Checkpoints.GetClientLatency(since=since), timeout_s)
 
     async def prepare_restore(self, address: str, cluster_id: str, *, timeout_s: float) -> None:
         """Let a node that waits for a restore record that it will be a member of a new cluster."""
-        call = rpc.Node.PrepareRestore(cluster_id=cluster_id)
+        call = internal_rpc.NodeRestore.PrepareRestore(cluster_id=cluster_id)
         await self._calls.connections.call(to_client_address(address), call, timeout_s, any_cluster=True)
 
     def restore_node(
         self, address: str, request: RestoreNodeRequest, *, idle_s: float = STREAM_IDLE_S
     ) -> AsyncIterator[RestoreProgress]:
         """Restore a snapshot into a node that was started for a restore. The node then joins the new cluster."""
-        call = rpc.Node.Restore.with_request(request)
+        call = internal_rpc.NodeRestore.Restore.with_request(request)
         return self._calls.connections.stream(to_client_address(address), call, idle_s)
 
     async def set_change_log(self, *, enabled: bool) -> ChangeLogStatus:
         """Turn the change log on or off. Turning it off deletes it. The call is idempotent."""
-        return await self._calls.call_leader(rpc.Changes.SetChangeLog(enabled=enabled))
+        return await self._calls.call_leader(internal_rpc.ChangeLog.SetChangeLog(enabled=enabled))
 
     async def report_archived(self, archived: WatchToken) -> ChangeLogStatus:
         """Report up to which position all archives have the changes.
@@ -161,7 +154,7 @@ class DaemonAdmin(AsyncAdmin):
         Raises:
             ChangeLogOff: the change log is off.
         """
-        return await self._calls.call_leader(rpc.Changes.ReportArchived(archived=archived.to_message()))
+        return await self._calls.call_leader(internal_rpc.ChangeLog.ReportArchived(archived=archived.to_message()))
 
     async def get_change_log(self) -> GetChangeLogResponse:
         """Return the state of the change log on a majority, after all writes that were confirmed so far."""
@@ -174,27 +167,29 @@ class DaemonAdmin(AsyncAdmin):
         def get_progress(answer: GetChangeLogResponse) -> list[ChangePosition]:
             return [ChangePosition.from_message(end) for end in (answer.status.last, answer.log_end.position)]
 
-        answers = await self._majority.read(rpc.Changes.GetChangeLog(), "the state of the change log", get_bounds)
+        answers = await self._majority.read(
+            internal_rpc.ChangeLog.GetChangeLog(), "the state of the change log", get_bounds
+        )
         return max(answers, key=get_progress)
 
     async def get_documents_digest(self, class_name: str) -> bytes:
         """Return the digest that a majority has for a class of the database `system`."""
-        call = rpc.Changes.GetDocumentsDigest(class_name=class_name)
+        call = internal_rpc.ChangeLog.GetDocumentsDigest(class_name=class_name)
         answers = await self._majority.read(call, f"the coordinator's documents of class {class_name}")
         return answers[0].digest
 
     async def get_replication(self) -> Replication:
         """Return the role of the cluster on a majority, after all changes that were confirmed so far."""
-        answers = await self._majority.read(rpc.Changes.GetReplication(), "the role of the cluster")
+        answers = await self._majority.read(internal_rpc.ChangeLog.GetReplication(), "the role of the cluster")
         return answers[0]
 
     async def apply_changes(self, request: ApplyChangesRequest) -> Replication:
         """Give a standby changes from the archive. Raises StandbyStopped if one does not fit."""
-        return await self._calls.call_leader(rpc.Changes.ApplyChanges.with_request(request))
+        return await self._calls.call_leader(internal_rpc.ChangeLog.ApplyChanges.with_request(request))
 
     async def change_role(self, request: ChangeRoleRequest) -> Replication:
         """Demote or promote the cluster. Raises RoleChangeRefused."""
-        return await self._calls.call_leader(rpc.Changes.ChangeRole.with_request(request))
+        return await self._calls.call_leader(internal_rpc.ChangeLog.ChangeRole.with_request(request))
 
     async def watch_all(
         self, after: WatchToken | None = None, *, with_secrets: bool = False
@@ -213,7 +208,7 @@ class DaemonAdmin(AsyncAdmin):
 
     async def set_key_owners(self, request: SetKeyOwnersRequest) -> None:
         """Set the owners of DICTIONARY keys in a database that is being recovered."""
-        await self._calls.call_leader(rpc.Databases.SetKeyOwners.with_request(request))
+        await self._calls.call_leader(internal_rpc.DatabaseRecovery.SetKeyOwners.with_request(request))
 
     async def publish_recovered(self, request: PublishRecoveredRequest) -> None:
         """Check a recovered database, and give it its name.
@@ -222,11 +217,11 @@ class DaemonAdmin(AsyncAdmin):
             DatabaseExists, RecoveredDatabaseDiffers, ...: the database is still hidden.
             OutcomeUnknown: the answer was lost. The database may be published some seconds later.
         """
-        await self._calls.call_leader(rpc.Databases.PublishRecovered.with_request(request))
+        await self._calls.call_leader(internal_rpc.DatabaseRecovery.PublishRecovered.with_request(request))
 
     async def append_audit_entries(self, request: AppendAuditEntriesRequest) -> None:
         """Add entries to the audit log."""
-        await self._calls.call_leader(rpc.Audit.Append.with_request(request))
+        await self._calls.call_leader(internal_rpc.AuditLog.Append.with_request(request))
 
     async def _stream_from_node(
         self, node_id: int, call: RpcCall[ResponseT], idle_s: float

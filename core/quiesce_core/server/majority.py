@@ -21,6 +21,7 @@ from quiesce.client.calls import CallDispatcher, RetryState, is_unanswered
 from quiesce.client.connections import build_selector
 from quiesce.client.watch import join_fragments
 from quiesce.errors import DeadlineExceeded, QuiesceError, is_error
+from quiesce.internal import methods_pb2 as internal_rpc
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.rpc.method import Idempotency, ResponseT, RpcCall
 from quiesce.v1.changes_pb2 import Change, WatchRequest, WatchResponse
@@ -34,7 +35,7 @@ MAX_COMPARISONS = 12
 
 
 def compute_changes_digest(changes: Iterable[Change]) -> bytes:
-    """Return the digest for `Changes.ConfirmChanges`."""
+    """Return the digest for `ChangeLog.ConfirmChanges`."""
     return compute_sequence_digest(change.SerializeToString(deterministic=True) for change in changes)
 
 
@@ -132,7 +133,7 @@ class MajorityReader:
         """Yield the confirmed answers of one voter, and advance `request.after`."""
         messages = self._calls.connections.read_stream(
             source,
-            build_selector(rpc.Changes.WatchAll.with_request(request)),
+            build_selector(internal_rpc.ChangeLog.WatchAll.with_request(request)),
             request,
             attempts.operation,
             first_timeout_s=attempts.start_attempt(time.monotonic()),
@@ -150,7 +151,7 @@ class MajorityReader:
         if not witnesses:
             return
         source_votes = len(voters) - len(witnesses)
-        call = rpc.Changes.ConfirmChanges(
+        call = internal_rpc.ChangeLog.ConfirmChanges(
             after=request.after,
             until=response.token.position,
             time_ms=response.time_ms,

@@ -19,8 +19,9 @@ from typing import Any
 import grpc
 import grpc.aio
 
+from quiesce.internal.v1.checkpoints_pb2 import GetClientLatencyResponse, LatencyHistogram
 from quiesce.limits import REQUEST_RATE_S
-from quiesce.v1.latency_pb2 import GetClientLatencyResponse, LatencyHistogram, RequestRate
+from quiesce.v1.node_pb2 import RequestRate
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.calls import Context
 

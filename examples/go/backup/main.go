@@ -11,7 +11,7 @@ import (
 	"os"
 	"time"
 
-	quiesce "example/quiesce/v1"
+	quiesce "example.com/quiesce/v1"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"

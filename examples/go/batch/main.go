@@ -13,7 +13,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	quiesce "example/quiesce/v1"
+	quiesce "example.com/quiesce/v1"
 )
 
 func main() {

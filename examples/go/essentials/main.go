@@ -22,7 +22,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
-	quiesce "example/quiesce/v1"
+	quiesce "example.com/quiesce/v1"
 )
 
 // connect returns a connection. It is opened by the first call.

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/metadata"
 
-	quiesce "example/quiesce/v1"
+	quiesce "example.com/quiesce/v1"
 )
 
 func main() {

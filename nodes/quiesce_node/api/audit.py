@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+from quiesce.internal.v1 import audit_log_pb2, audit_log_pb2_grpc
 from quiesce.limits import AUDIT_DAYS, AUDIT_ENTRIES, AUDIT_USER_ENTRIES
 from quiesce.text import DAY_MS
 from quiesce.v1 import audit_pb2, audit_pb2_grpc
@@ -20,8 +21,8 @@ _PAGE_ENTRIES = 500
 _STATE_BYTES = 100
 
 
-class AuditService(audit_pb2_grpc.AuditServicer):
-    """Implements `Audit` of audit.proto."""
+class AuditService(audit_pb2_grpc.AuditServicer, audit_log_pb2_grpc.AuditLogServicer):
+    """Implements `Audit`, and the internal service `AuditLog`."""
 
     def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer) -> None:
         self._calls = calls
@@ -41,8 +42,8 @@ class AuditService(audit_pb2_grpc.AuditServicer):
         return audit_pb2.ListAuditEntriesResponse(entries=entries, state=state)
 
     async def Append(
-        self, request: audit_pb2.AppendAuditEntriesRequest, context: Context
-    ) -> audit_pb2.AppendAuditEntriesResponse:
+        self, request: audit_log_pb2.AppendAuditEntriesRequest, context: Context
+    ) -> audit_log_pb2.AppendAuditEntriesResponse:
         """Propose entries of the daemon that calls."""
         timeout_s = self._calls.admit_change(context, request)
         caller = CALLER.get()
@@ -53,4 +54,4 @@ class AuditService(audit_pb2_grpc.AuditServicer):
         request.maximum_per_user = AUDIT_USER_ENTRIES
         request.delete_before_ms = max(0, self._proposals.calendar_ms() - AUDIT_DAYS * DAY_MS)
         await self._proposals.propose(timeout_s=timeout_s, append_audit_entries=request)
-        return audit_pb2.AppendAuditEntriesResponse()
+        return audit_log_pb2.AppendAuditEntriesResponse()

@@ -26,6 +26,8 @@ from quiesce.errors import (
     UnknownDatabase,
     WrongCluster,
 )
+from quiesce.internal.v1 import change_log_pb2, change_log_pb2_grpc
+from quiesce.internal.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
 from quiesce.limits import (
     CHANGE_LOG_FULL_DISK_BYTES,
     CHANGE_LOG_KEPT_S,
@@ -37,7 +39,6 @@ from quiesce.limits import (
 from quiesce.records.changes import ChangePosition, WatchToken, remove_secret
 from quiesce.v1 import changes_pb2, changes_pb2_grpc
 from quiesce.v1.changes_pb2 import Change, ChangeLogStatus, Replication, WatchRequest, WatchResponse
-from quiesce.v1.peer_pb2 import AdvanceClock, SetChangeLog, TrimChanges
 from quiesce.v1.records_pb2 import ScanRequest, ScanResponse
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
@@ -81,8 +82,8 @@ _FULL_DISK_GRACE_S = 30.0
 _log = structlog.get_logger("changes")
 
 
-class ChangesService(changes_pb2_grpc.ChangesServicer):
-    """Implements `Changes` of changes.proto.
+class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.ChangeLogServicer):
+    """Implements `Changes`, and the internal service `ChangeLog`.
 
     Args:
         get_limit_bytes: returns the size that the change log may have on all nodes.
@@ -123,8 +124,8 @@ class ChangesService(changes_pb2_grpc.ChangesServicer):
         await self._stream_changes(request, context)
 
     async def ConfirmChanges(
-        self, request: changes_pb2.ConfirmChangesRequest, context: Context
-    ) -> changes_pb2.ConfirmChangesResponse:
+        self, request: change_log_pb2.ConfirmChangesRequest, context: Context
+    ) -> change_log_pb2.ConfirmChangesResponse:
         """Compare an answer of another replica with the change log of this one."""
         self._check_token(request.after)
         self._abstain_if_diverged()
@@ -133,51 +134,51 @@ class ChangesService(changes_pb2_grpc.ChangesServicer):
         if state.position < ChangePosition.from_message(request.until) or time_ms < request.time_ms:
             await self._await_read_barrier(context)
         confirmed = await self._read_store(lambda: _has_same_changes(self._state.store, request))
-        return changes_pb2.ConfirmChangesResponse(confirmed=confirmed)
+        return change_log_pb2.ConfirmChangesResponse(confirmed=confirmed)
 
     async def GetChangeLog(
-        self, _request: changes_pb2.GetChangeLogRequest, context: Context
-    ) -> changes_pb2.GetChangeLogResponse:
+        self, _request: change_log_pb2.GetChangeLogRequest, context: Context
+    ) -> change_log_pb2.GetChangeLogResponse:
         """Return the state of the change log."""
         await self._await_read_barrier(context)
         state = self._state.store.state
         log_end = WatchToken(self._calls.cluster_id, state.position).to_message()
-        return changes_pb2.GetChangeLogResponse(status=build_change_log_status(state.change_log), log_end=log_end)
+        return change_log_pb2.GetChangeLogResponse(status=build_change_log_status(state.change_log), log_end=log_end)
 
     async def GetDocumentsDigest(
-        self, request: changes_pb2.GetDocumentsDigestRequest, context: Context
-    ) -> changes_pb2.GetDocumentsDigestResponse:
+        self, request: change_log_pb2.GetDocumentsDigestRequest, context: Context
+    ) -> change_log_pb2.GetDocumentsDigestResponse:
         """Return a digest of one class of the coordinators' documents."""
         await self._await_read_barrier(context)
         bodies = _iter_document_bodies(self._state.store, request.class_name)
         digest = await self._read_store(lambda: compute_sequence_digest(bodies))
-        return changes_pb2.GetDocumentsDigestResponse(digest=digest)
+        return change_log_pb2.GetDocumentsDigestResponse(digest=digest)
 
-    async def SetChangeLog(self, request: changes_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:
+    async def SetChangeLog(self, request: change_log_pb2.SetChangeLogRequest, context: Context) -> ChangeLogStatus:
         """Turn the change log on or off."""
         timeout_s = self._calls.admit_change(context, request)
         command = SetChangeLog(enabled=request.enabled, limit_bytes=self._get_limit_bytes())
         await self._proposals.propose(timeout_s=timeout_s, set_change_log=command)
         return build_change_log_status(self._state.store.state.change_log)
 
-    async def ReportArchived(self, request: changes_pb2.ReportArchivedRequest, context: Context) -> ChangeLogStatus:
+    async def ReportArchived(self, request: change_log_pb2.ReportArchivedRequest, context: Context) -> ChangeLogStatus:
         """Record up to which position the archives have the changes."""
         timeout_s = self._calls.admit_change(context, request)
         archived = self._check_token(request.archived)
         await self._proposals.propose(timeout_s=timeout_s, record_archived=archived.to_message())
         return build_change_log_status(self._state.store.state.change_log)
 
-    async def GetReplication(self, _request: changes_pb2.GetReplicationRequest, context: Context) -> Replication:
+    async def GetReplication(self, _request: change_log_pb2.GetReplicationRequest, context: Context) -> Replication:
         """Return the role of the cluster."""
         await self._await_read_barrier(context)
         return self._state.store.state.replication
 
-    async def ApplyChanges(self, request: changes_pb2.ApplyChangesRequest, context: Context) -> Replication:
+    async def ApplyChanges(self, request: change_log_pb2.ApplyChangesRequest, context: Context) -> Replication:
         """Propose changes from the archive of the primary."""
         timeout_s = self._calls.admit_change(context, request)
         return (await self._proposals.propose(timeout_s=timeout_s, apply_changes=request)).replication
 
-    async def ChangeRole(self, request: changes_pb2.ChangeRoleRequest, context: Context) -> Replication:
+    async def ChangeRole(self, request: change_log_pb2.ChangeRoleRequest, context: Context) -> Replication:
         """Propose another role."""
         timeout_s = self._calls.admit_change(context, request)
         return (await self._proposals.propose(timeout_s=timeout_s, change_role=request)).replication
@@ -305,7 +306,7 @@ def _read_answer(store: Store, request: WatchRequest, after: WatchToken, max_byt
     return b"".join(parts), _WatchStep(position, bool(values), is_at_end, is_database_gone)
 
 
-def _has_same_changes(store: Store, request: changes_pb2.ConfirmChangesRequest) -> bool:
+def _has_same_changes(store: Store, request: change_log_pb2.ConfirmChangesRequest) -> bool:
     after = ChangePosition.from_message(request.after.position)
     until = ChangePosition.from_message(request.until)
     with store.open_change_log() as log:

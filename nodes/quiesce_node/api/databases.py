@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import Iterable
 
 from quiesce.errors import BatchTooLarge, InvalidRequest, UnknownDatabase
+from quiesce.internal.v1 import database_recovery_pb2, database_recovery_pb2_grpc
 from quiesce.limits import BATCH_OPERATIONS, REQUEST_ID_CHARACTERS
 from quiesce.v1 import databases_pb2, databases_pb2_grpc, records_pb2
 from quiesce.v1.access_pb2 import RIGHT_MONITOR, RIGHT_READ
@@ -31,7 +32,7 @@ from quiesce_node.serving.proposals import Proposer
 _PATTERN_THREADS = 2
 
 
-class DatabasesService(databases_pb2_grpc.DatabasesServicer):
+class DatabasesService(databases_pb2_grpc.DatabasesServicer, database_recovery_pb2_grpc.DatabaseRecoveryServicer):
     """Reads and changes databases and their schema. Changes need the leader."""
 
     def __init__(self, calls: ClientCalls, reads: ViewProvider, proposals: Proposer, scheduler: ReadScheduler) -> None:
@@ -96,21 +97,21 @@ class DatabasesService(databases_pb2_grpc.DatabasesServicer):
         )
 
     async def SetKeyOwners(
-        self, request: databases_pb2.SetKeyOwnersRequest, context: Context
-    ) -> databases_pb2.SetKeyOwnersResponse:
+        self, request: database_recovery_pb2.SetKeyOwnersRequest, context: Context
+    ) -> database_recovery_pb2.SetKeyOwnersResponse:
         """Propose the owners of keys in a database that is being recovered."""
         if len(request.owners) > BATCH_OPERATIONS:
             raise BatchTooLarge(size=len(request.owners), unit="keys", limit=BATCH_OPERATIONS)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), set_key_owners=request)
-        return databases_pb2.SetKeyOwnersResponse()
+        return database_recovery_pb2.SetKeyOwnersResponse()
 
     async def PublishRecovered(
-        self, request: databases_pb2.PublishRecoveredRequest, context: Context
-    ) -> databases_pb2.PublishRecoveredResponse:
+        self, request: database_recovery_pb2.PublishRecoveredRequest, context: Context
+    ) -> database_recovery_pb2.PublishRecoveredResponse:
         """Propose that the recovery of a database is complete."""
         validate_used_ids(request.source)
         await self._proposals.propose(timeout_s=self._calls.admit_change(context, request), publish_recovered=request)
-        return databases_pb2.PublishRecoveredResponse()
+        return database_recovery_pb2.PublishRecoveredResponse()
 
     async def List(
         self, request: databases_pb2.ListDatabasesRequest, context: Context

@@ -1,4 +1,4 @@
-"""The gRPC service `Node` of a running node, and the status of the node as metrics."""
+"""The gRPC services `Node`, `Checkpoints` and `NodeRestore` of a running node, and its status as metrics."""
 # ruff: noqa: N802
 
 from __future__ import annotations
@@ -13,8 +13,9 @@ from prometheus_client import Metric
 
 from quiesce import __version__, reasons
 from quiesce.errors import ClusterDegraded, DamagedStore
+from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2, node_restore_pb2_grpc
 from quiesce.text import clock_ms
-from quiesce.v1 import latency_pb2, node_pb2, node_pb2_grpc, verify_pb2
+from quiesce.v1 import node_pb2, node_pb2_grpc
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, SERVING_STATE_SERVING, NodeStatus, ServingState
 from quiesce_core.daemon.metrics import build_gauge, build_unlabeled_gauge
 from quiesce_core.repository.storage.protection import Protection
@@ -45,7 +46,9 @@ _MAX_LISTED_HOLDERS = 10
 
 
 @dataclass(kw_only=True, eq=False)
-class NodeService(node_pb2_grpc.NodeServicer):
+class NodeService(
+    node_pb2_grpc.NodeServicer, checkpoints_pb2_grpc.CheckpointsServicer, node_restore_pb2_grpc.NodeRestoreServicer
+):
     """Reports the state of the node, and controls members, leases, checkpoints and snapshots."""
 
     identity: NodeIdentity
@@ -201,7 +204,9 @@ class NodeService(node_pb2_grpc.NodeServicer):
         await self.proposals.propose(timeout_s=timeout_s, release_lease=request)
         return node_pb2.ReleaseLeaseResponse()
 
-    async def Checkpoint(self, request: node_pb2.CheckpointRequest, context: Context) -> node_pb2.CheckpointPosition:
+    async def Checkpoint(
+        self, request: checkpoints_pb2.CheckpointRequest, context: Context
+    ) -> node_pb2.CheckpointPosition:
         """Write a checkpoint command to the log, and return its log position with the calendar time."""
         timeout_s = self.calls.admit_change(context, request)
         taken_ms = self.proposals.calendar_ms()
@@ -213,17 +218,17 @@ class NodeService(node_pb2_grpc.NodeServicer):
         return position
 
     async def CheckRepository(
-        self, request: node_pb2.CheckRepositoryRequest, context: Context
-    ) -> node_pb2.CheckRepositoryResponse:
+        self, request: checkpoints_pb2.CheckRepositoryRequest, context: Context
+    ) -> checkpoints_pb2.CheckRepositoryResponse:
         """Check that this node can write to a repository."""
         self.calls.check_cluster_id(context)
         protection = Protection.from_message(request.protection)
         await self.write_checks.run(self.identity.node_id, request.repository, protection)
-        return node_pb2.CheckRepositoryResponse()
+        return checkpoints_pb2.CheckRepositoryResponse()
 
     async def TakeSnapshot(
-        self, request: node_pb2.TakeSnapshotRequest, context: Context
-    ) -> AsyncIterator[node_pb2.SnapshotProgress]:
+        self, request: checkpoints_pb2.TakeSnapshotRequest, context: Context
+    ) -> AsyncIterator[checkpoints_pb2.SnapshotProgress]:
         """Run the snapshot worker on the checkpoint."""
         self.calls.check_cluster_id(context)
         # The leader may answer the checkpoint command before this node has applied it.
@@ -238,12 +243,12 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 yield progress
 
     async def DeleteCheckpoint(
-        self, request: node_pb2.DeleteCheckpointRequest, context: Context
-    ) -> node_pb2.DeleteCheckpointResponse:
+        self, request: checkpoints_pb2.DeleteCheckpointRequest, context: Context
+    ) -> checkpoints_pb2.DeleteCheckpointResponse:
         """Remove the checkpoint of an epoch, if it exists."""
         self.calls.check_cluster_id(context)
         await self.workers.remove_checkpoint(request.epoch)
-        return node_pb2.DeleteCheckpointResponse()
+        return checkpoints_pb2.DeleteCheckpointResponse()
 
     async def ReleaseSpace(
         self, _request: node_pb2.ReleaseSpaceRequest, context: Context
@@ -261,8 +266,8 @@ class NodeService(node_pb2_grpc.NodeServicer):
         return node_pb2.ReleaseSpaceResponse(views=len(reads), checkpoints=len(checkpoints))
 
     async def ComputeContentId(
-        self, request: verify_pb2.ComputeContentIdRequest, context: Context
-    ) -> AsyncIterator[verify_pb2.ContentIdProgress]:
+        self, request: checkpoints_pb2.ComputeContentIdRequest, context: Context
+    ) -> AsyncIterator[checkpoints_pb2.ContentIdProgress]:
         """Return the digests or the content id of this node's checkpoint."""
         self.calls.check_cluster_id(context)
         # The leader may answer the checkpoint command before this node has applied it.
@@ -276,30 +281,28 @@ class NodeService(node_pb2_grpc.NodeServicer):
                 yield progress
 
     async def RecordVerification(
-        self, request: verify_pb2.RecordVerificationRequest, context: Context
-    ) -> verify_pb2.RecordVerificationResponse:
+        self, request: checkpoints_pb2.RecordVerificationRequest, context: Context
+    ) -> checkpoints_pb2.RecordVerificationResponse:
         """Record which replicas differ from the majority."""
         timeout_s = self.calls.admit_change(context, request)
         await self.proposals.propose(timeout_s=timeout_s, record_verification=request)
-        return verify_pb2.RecordVerificationResponse()
+        return checkpoints_pb2.RecordVerificationResponse()
 
     async def GetClientLatency(
-        self, request: latency_pb2.GetClientLatencyRequest, context: Context
-    ) -> latency_pb2.GetClientLatencyResponse:
+        self, request: checkpoints_pb2.GetClientLatencyRequest, context: Context
+    ) -> checkpoints_pb2.GetClientLatencyResponse:
         """Return the latencies of client calls on this node."""
         self.calls.check_cluster_id(context)
         return self.latencies.build_latency_response(request.since, time.monotonic())
 
-    async def GetRequestRate(
-        self, request: latency_pb2.GetRequestRateRequest, context: Context
-    ) -> latency_pb2.RequestRate:
+    async def GetRequestRate(self, request: node_pb2.GetRequestRateRequest, context: Context) -> node_pb2.RequestRate:
         """Return how many requests of clients this node has served in each of the last seconds."""
         self.calls.check_cluster_id(context)
         return self.latencies.build_request_rate(request.seconds, time.monotonic())
 
     async def PrepareRestore(
-        self, _request: node_pb2.PrepareRestoreRequest, _context: Context
-    ) -> node_pb2.PrepareRestoreResponse:
+        self, _request: node_restore_pb2.PrepareRestoreRequest, _context: Context
+    ) -> node_restore_pb2.PrepareRestoreResponse:
         """Refuse, because this node has data."""
         raise reasons.not_awaiting_restore(node_id=self.identity.node_id, address=self.address)
 

@@ -24,12 +24,12 @@ from cryptography.hazmat.primitives.kdf.argon2 import Argon2id
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, NotAuthenticated, QuiesceError, is_error
+from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount
 from quiesce.limits import LOG_INS, PASSWORD_HASHES, TOKENS, USER_DATABASES
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
 from quiesce.text import clock_ms
 from quiesce.v1 import records_pb2, users_pb2, users_pb2_grpc
 from quiesce.v1.access_pb2 import RIGHT_COORDINATE, RIGHT_USERS
-from quiesce.v1.peer_pb2 import Account, ChangeAccount
 from quiesce.v1.users_pb2 import Token, TokenInfo, User
 from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Caller, hash_token
 from quiesce_core.server.admission import paginate

@@ -19,10 +19,10 @@ from typing import Any, NoReturn, TypeVar
 
 from quiesce import reasons
 from quiesce.errors import ClusterReplaced, DeadlineExceeded, QuiesceError
+from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.limits import VIEW_S
 from quiesce.records.changes import WatchToken
 from quiesce.v1 import changes_pb2, databases_pb2, records_pb2
-from quiesce.v1.peer_pb2 import Outcome
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server.access import CALLER
 from quiesce_core.server.admission import get_max_response_bytes

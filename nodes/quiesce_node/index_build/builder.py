@@ -16,7 +16,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
-from quiesce.v1.peer_pb2 import BuildIndex
+from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_core.base.durable_files import remove_tree
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
 from quiesce_node.raft import Consensus

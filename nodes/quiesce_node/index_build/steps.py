@@ -9,8 +9,8 @@ from pathlib import Path
 
 from quiesce.errors import DuplicateKey, InvalidDocument
 from quiesce.indexing import plan_index
+from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
 from quiesce.v1.databases_pb2 import IndexDefinition
-from quiesce.v1.peer_pb2 import BuildIndex, Failure
 from quiesce_core._native import segment_rows
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.schema.compiled_schema import CompiledSchema

@@ -19,8 +19,8 @@ from quiesce import reasons
 from quiesce.addresses import format_members
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, OutcomeUnknown, QuiesceError
+from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce.rpc import methods_pb2 as rpc
-from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_node.data_directory import NodeIdentity, write_identity
 from quiesce_node.raft import Consensus

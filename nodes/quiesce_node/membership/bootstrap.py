@@ -31,8 +31,8 @@ from quiesce.errors import (
     WrongCluster,
     is_error,
 )
+from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce.v1 import node_pb2, node_pb2_grpc
-from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello
 from quiesce_core.base.durable_files import sync_directory
 from quiesce_core.server.calls import Context
 from quiesce_core.server.server import RpcServer
@@ -377,7 +377,6 @@ class BootstrapNodeService(node_pb2_grpc.NodeServicer):
         raise NoLeader
 
     refuse: Any = _refuse_call
-    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = PrepareRestore = Restore = refuse
+    ListMembers = TransferLeadership = AcquireLease = RenewLease = ReleaseLease = refuse
     AddNode = PromoteNode = RemoveNode = ReplaceNode = ChangeNodeAddress = HoldLevel = refuse
-    Checkpoint = DeleteCheckpoint = TakeSnapshot = ComputeContentId = RecordVerification = ReleaseSpace = refuse
-    GetClientLatency = GetRequestRate = CheckRepository = WatchDrain = refuse
+    ReleaseSpace = GetRequestRate = WatchDrain = refuse

@@ -12,9 +12,9 @@ import structlog
 from quiesce import __version__, reasons
 from quiesce.addresses import split_address, to_client_address, to_internal_address
 from quiesce.errors import ClusterDegraded, InvalidRequest, QuiesceError, is_error
+from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce.v1 import node_pb2
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_STANDBY
-from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor

@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable, QuiesceError
+from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.peer_pb2 import Membership
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import segment_rows
 from quiesce_core.records.links import LinkChecker, LinkWalker, collect_property_types

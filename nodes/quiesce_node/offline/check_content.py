@@ -19,8 +19,8 @@ from google.protobuf.message import DecodeError
 
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
+from quiesce.internal.v1.peer_pb2 import FormerDatabases, Outcome
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce.v1.peer_pb2 import FormerDatabases, Outcome
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core._native import record_hash
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema

@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
-from quiesce.v1.peer_pb2 import LogEntry
+from quiesce.internal.v1.peer_pb2 import LogEntry
 from quiesce_core._native import RaftCore
 from quiesce_node.raft import CommittedEntry
 from quiesce_node.raft.disk import Disk

@@ -21,9 +21,9 @@ from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1.peer_pb2 import LogEntry, Membership
 from quiesce.rpc import methods_pb2 as rpc
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.peer_pb2 import LogEntry, Membership
 from quiesce_core.base import durable_files
 from quiesce_core.server.daemon_certificate import find_command_credentials
 from quiesce_core.snapshot.lineage import generate_cluster_id

@@ -16,7 +16,7 @@ import structlog
 from msgspec import Struct
 
 from quiesce.errors import DamagedStore
-from quiesce.v1.peer_pb2 import Membership, Outcome
+from quiesce.internal.v1.peer_pb2 import Membership, Outcome
 from quiesce_node.raft.timing import OperationTimer
 
 

@@ -21,7 +21,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import DiskFailed, InvalidRequest, NotLeader, is_error
-from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
+from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from quiesce_core._native import describe_snapshot
 from quiesce_node.raft.checkpoint_sender import compute_file_crc, list_files, sum_file_sizes
 from quiesce_node.raft.disk import Disk, call_with_disk_errors

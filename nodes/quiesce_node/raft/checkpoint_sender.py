@@ -19,7 +19,7 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError, is_error
-from quiesce.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
+from quiesce.internal.v1.peer_pb2 import PeerHello, ReceivedState, StateChunk, StateInstalled, StateOffer
 from quiesce_core.base.throttle import Throttle
 from quiesce_node.raft.applier import CheckpointMetadata, StateMachine
 from quiesce_node.raft.options import ConsensusOptions

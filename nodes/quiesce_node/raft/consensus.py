@@ -33,9 +33,9 @@ from quiesce.errors import (
     QuiesceError,
     Unavailable,
 )
+from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce.limits import MEBIBYTE, MESSAGE_BYTES
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, NodeRole
-from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, Outcome
 from quiesce_core.server.shares import PRINCIPAL, SOLE_USER, CallerClass, Pool, Principal, Slot
 from quiesce_node.raft.applier import Applier, Outcomes, StateMachine
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver

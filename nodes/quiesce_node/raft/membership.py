@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import structlog
 
-from quiesce.v1.peer_pb2 import Membership, MembershipChange
+from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
 from quiesce_core._native import RaftCore
 from quiesce_node.raft.log import DurableLog, HardState
 

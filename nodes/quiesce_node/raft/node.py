@@ -19,9 +19,9 @@ from msgspec.structs import replace
 
 from quiesce import reasons
 from quiesce.errors import OutcomeUnknown, QuiesceError
+from quiesce.internal.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce.limits import MEBIBYTE
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER, NODE_ROLE_UNSPECIFIED, NodeRole
-from quiesce.v1.peer_pb2 import Membership, ReplicaReport
 from quiesce_core._native import LightReady, RaftCore, Ready, Status, snapshot_members
 from quiesce_node.raft.applier import Applier, CheckpointMetadata, CommittedEntry
 from quiesce_node.raft.log import DurableLog, HardState, LogPosition, LogRetention, LogState, StoredEntry

@@ -16,8 +16,7 @@ import structlog
 from quiesce import reasons
 from quiesce.addresses import to_client_address, to_internal_address
 from quiesce.errors import InvalidRequest, QuiesceError, WrongCluster, is_error
-from quiesce.limits import MEBIBYTE
-from quiesce.v1.peer_pb2 import (
+from quiesce.internal.v1.peer_pb2 import (
     GetAcknowledgedRequest,
     GetAcknowledgedResponse,
     MeetRequest,
@@ -31,6 +30,7 @@ from quiesce.v1.peer_pb2 import (
     StateInstalled,
     StateOffer,
 )
+from quiesce.limits import MEBIBYTE
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver
 from quiesce_node.raft.node import PeerMessages, RaftThread
 from quiesce_node.raft.options import ConsensusOptions

@@ -24,6 +24,7 @@ from google.protobuf.message import DecodeError, Message
 from quiesce import reasons
 from quiesce.addresses import is_same_or_successor, join_address, split_address
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, ServerOverloaded, Unavailable
+from quiesce.internal.v1.peer_pb2 import Failure, PeerHello
 from quiesce.limits import (
     MEBIBYTE,
     MESSAGE_BYTES,
@@ -36,7 +37,6 @@ from quiesce.limits import (
 )
 from quiesce.rpc import tls
 from quiesce.text import clock_ms
-from quiesce.v1.peer_pb2 import Failure, PeerHello
 from quiesce_core.server.daemon_certificate import CERTIFICATE, get_process_certificate
 from quiesce_core.server.server import open_listening_socket
 from quiesce_core.server.shares import AdmissionController, CallerClass, Principal, Slot

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 
-from quiesce.v1.peer_pb2 import ReplicaReport
+from quiesce.internal.v1.peer_pb2 import ReplicaReport
 
 _HEALTHY = (ReplicaReport.HEALTH_SOUND, ReplicaReport.HEALTH_VERIFIED)
 

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 import structlog
 
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
+from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
 from quiesce.v1.node_pb2 import RepairStatus
-from quiesce.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
-from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.raft import Consensus

@@ -12,8 +12,8 @@ import structlog
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, QuiesceError
+from quiesce.internal.v1.peer_pb2 import ReplicaReport
 from quiesce.text import format_size
-from quiesce.v1.peer_pb2 import ReplicaReport
 from quiesce_core.daemon.process import report_ready_to_systemd
 from quiesce_core.server.server import RpcServer
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, write_identity

@@ -240,7 +240,7 @@ class RejectingRpcHandler(grpc.GenericRpcHandler):
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the refusal for calls to the services of Quiesce, and None for health and reflection."""
-        refused = handler_call_details.method.startswith("/quiesce.v1.")
+        refused = handler_call_details.method.startswith("/quiesce.")
         # In gRPC's wire format a single message is a stream of one, so this handler fits every method.
         return grpc.stream_stream_rpc_method_handler(self._reject_call) if refused else None
 

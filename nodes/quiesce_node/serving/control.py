@@ -14,8 +14,9 @@ from typing import Literal
 import structlog
 
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1 import peer_pb2
 from quiesce.limits import APPLY_STALL_S
-from quiesce.v1 import node_pb2, peer_pb2
+from quiesce.v1 import node_pb2
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_node.raft import Consensus
 from quiesce_node.serving.calls import ClientCalls

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 from quiesce import reasons
 from quiesce.errors import NotApplied, QuiesceError, is_error
+from quiesce.internal.v1 import peer_pb2
 from quiesce.text import clock_ms
-from quiesce.v1 import peer_pb2
 from quiesce.v1.node_pb2 import ClusterLevel
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.system import SYSTEM

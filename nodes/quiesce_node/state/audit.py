@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from quiesce.audit import hash_entry
-from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ANONYMOUS, AUDIT_CHAIN_OVERFLOW, AppendAuditEntriesRequest, AuditEntry
-from quiesce.v1.peer_pb2 import AuditState
+from quiesce.internal.v1.audit_log_pb2 import AppendAuditEntriesRequest
+from quiesce.internal.v1.peer_pb2 import AuditState
+from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ANONYMOUS, AUDIT_CHAIN_OVERFLOW, AuditEntry
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META

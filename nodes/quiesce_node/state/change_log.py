@@ -15,11 +15,11 @@ from msgspec.structs import replace
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
+from quiesce.internal.v1.peer_pb2 import Command, TrimChanges
 from quiesce.limits import CHANGE_BYTES, CHANGE_KEYS_BYTES
 from quiesce.records.changes import ChangePosition, derive_statement_id
 from quiesce.v1.changes_pb2 import AccountChange, Change, LogEvent
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.peer_pb2 import Command, TrimChanges
 from quiesce_core._native import encode_change
 from quiesce_core.base.log_time import CLOCK_TOLERANCE_MS
 from quiesce_core.schema.compiled_schema import CompiledSchema

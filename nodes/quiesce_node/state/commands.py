@@ -19,10 +19,7 @@ from google.protobuf.unknown_fields import UnknownFieldSet
 
 from quiesce import reasons
 from quiesce.errors import FINAL_OUTCOME_FIELD, InvalidRequest, LeaseInUse, QuiesceError, Scope
-from quiesce.limits import USERS
-from quiesce.records.changes import ChangePosition
-from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
-from quiesce.v1.peer_pb2 import (
+from quiesce.internal.v1.peer_pb2 import (
     Account,
     BuildIndex,
     ChangeAccount,
@@ -33,6 +30,9 @@ from quiesce.v1.peer_pb2 import (
     Membership,
     Outcome,
 )
+from quiesce.limits import USERS
+from quiesce.records.changes import ChangePosition
+from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.schema.write_budget import WriteBudget, price_repeated_outcome
 from quiesce_node import levels

@@ -9,6 +9,7 @@ from __future__ import annotations
 from quiesce import reasons
 from quiesce.errors import DatabaseExists, InvalidRequest, InvalidSchemaChange
 from quiesce.indexing import IndexPlan, plan_index
+from quiesce.internal.v1.peer_pb2 import BuildIndex, Failure
 from quiesce.limits import DATABASES, DEFINITIONS_BYTES, SCHEMA_CHANGE_WORK
 from quiesce.v1.databases_pb2 import (
     AlterSchemaRequest,
@@ -19,7 +20,6 @@ from quiesce.v1.databases_pb2 import (
     IndexDefinition,
     PublishDatabaseRequest,
 )
-from quiesce.v1.peer_pb2 import BuildIndex, Failure
 from quiesce_core.schema.changes import (
     SchemaResult,
     build_new_database,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import hashlib
 
 from quiesce.errors import ClusterDegraded
-from quiesce.v1.peer_pb2 import DivergedNodes
-from quiesce.v1.verify_pb2 import RecordVerificationRequest
+from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
+from quiesce.internal.v1.peer_pb2 import DivergedNodes
 from quiesce_node.state import membership
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META, SCHEMA, Engine

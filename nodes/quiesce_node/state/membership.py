@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from quiesce import reasons
 from quiesce.addresses import MAX_NODE_ID, SUCCESSOR_ID_STEP, parse_node_address, to_client_address, to_internal_address
 from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError
+from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
 from quiesce.v1.node_pb2 import NodeReplacement
-from quiesce.v1.peer_pb2 import Membership, MembershipChange
 
 MAX_VOTERS = 7
 # Includes learners.

@@ -10,8 +10,9 @@ from functools import cache
 from quiesce import reasons
 from quiesce.errors import DatabaseExists, InvalidRequest
 from quiesce.indexing import IndexPlan, build_index_entries, plan_index
+from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
 from quiesce.records.types import MAX_POSITION
-from quiesce.v1.databases_pb2 import Database, DatabaseState, PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.v1.databases_pb2 import Database, DatabaseState
 from quiesce.v1.records_pb2 import RecordKind
 from quiesce_core.schema.changes import check_database_name
 from quiesce_core.schema.compiled_schema import CompiledSchema

@@ -15,8 +15,8 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 
 from quiesce.errors import DamagedStore
+from quiesce.internal.v1.peer_pb2 import DivergedNodes, Membership, Outcome
 from quiesce.v1.node_pb2 import CheckpointPosition, ClusterLevel, ReplicaLease
-from quiesce.v1.peer_pb2 import DivergedNodes, Membership, Outcome
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.schema.system import SYSTEM
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_DEMOTED,
@@ -16,7 +17,6 @@ from quiesce.v1.changes_pb2 import (
     LogEvent,
     Replication,
 )
-from quiesce.v1.peer_pb2 import Command
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.schema.system import SYSTEM
 from quiesce_node.state import change_log, used_ids

@@ -18,8 +18,8 @@ from blake3 import blake3
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
+from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.limits import OUTCOMES, OUTCOMES_BYTES, SESSION_OUTCOMES, SESSIONS
-from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.records_pb2 import OpenSessionResponse, WriteRequest
 from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys

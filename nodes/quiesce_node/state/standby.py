@@ -14,6 +14,8 @@ from google.protobuf.message import DecodeError
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.indexing import build_index_entries, is_updated_by_writes, plan_index
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records.changes import (
     LINK_CHANGE_KIND,
     ChangePosition,
@@ -24,7 +26,6 @@ from quiesce.records.changes import (
 from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_STANDBY,
     AccountChange,
-    ApplyChangesRequest,
     ArchiveCursor,
     Change,
     ClusterChange,
@@ -33,7 +34,6 @@ from quiesce.v1.changes_pb2 import (
     WatchResponse,
 )
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.peer_pb2 import Account
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import stored_records
 from quiesce_core.schema.changes import SchemaResult

@@ -8,8 +8,8 @@ and each write says up to which count it may be applied. A write that comes late
 from __future__ import annotations
 
 from quiesce import reasons
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import UNAPPLIED_WORK
-from quiesce.v1.peer_pb2 import Command
 from quiesce_node.state.pending import PendingChanges
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META

@@ -13,10 +13,10 @@ from types import MappingProxyType
 from msgspec.structs import replace
 
 from quiesce.errors import UnknownDatabase
+from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
-from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_node.state.pending import UNCHANGED, Changes, PendingChanges
 from quiesce_node.state.sessions import Sessions

@@ -9,9 +9,9 @@ from operator import itemgetter
 from pathlib import Path
 
 from quiesce.errors import DamagedStore
+from quiesce.internal.v1.peer_pb2 import Account, Membership
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
-from quiesce.v1.peer_pb2 import Account, Membership
 from quiesce_core._native import next_segment, segment_checksum
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.checksums import EMPTY_CHECKSUM, RecordTally, sum_checksums

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 from quiesce import reasons
 from quiesce.errors import DuplicateKey, InvalidDocument, InvalidRequest
 from quiesce.indexing import IndexPlan, plan_index
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.v1.changes_pb2 import Replication
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
-from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base import durable_files
 from quiesce_core.schema.compiled_schema import CompiledSchema

@@ -10,11 +10,11 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedStore
+from quiesce.internal.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
 from quiesce.v1.databases_pb2 import Database, IndexDefinition
 from quiesce.v1.node_pb2 import ClusterLevel, ReplicaLease
-from quiesce.v1.peer_pb2 import Account, AuditState, DivergedNodes, Membership
 from quiesce_node.levels import FIRST_LEVEL, check_level_supported
 from quiesce_node.store import keys
 from quiesce_node.store.change_log import ChangeLogState

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 
-from quiesce.v1.node_pb2 import SnapshotProgress
+from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_core.repository.storage.link import Link
 from quiesce_node.worker.walk import SnapshotCounts

@@ -11,9 +11,13 @@ from typing import Generic, TypeVar
 import msgspec
 
 from quiesce import reasons
+from quiesce.internal.v1.checkpoints_pb2 import (
+    ComputeContentIdRequest,
+    ContentIdProgress,
+    SnapshotProgress,
+    TakeSnapshotRequest,
+)
 from quiesce.text import clock_ms
-from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent

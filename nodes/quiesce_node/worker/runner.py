@@ -18,9 +18,14 @@ import structlog
 
 from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, InvalidRequest, LeaseLost, QuiesceError, Unavailable
+from quiesce.internal.v1.checkpoints_pb2 import (
+    ComputeContentIdRequest,
+    ContentIdProgress,
+    SnapshotProgress,
+    TakeSnapshotRequest,
+)
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress, TakeSnapshotRequest
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.base.failpoints import hit_failpoint
 from quiesce_core.base.paths import resolve_shared_repository
 from quiesce_core.daemon.child_protocol import Report

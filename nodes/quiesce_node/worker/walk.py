@@ -18,8 +18,8 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from quiesce.errors import DamagedStore, UnknownDatabase
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.snapshot.checksums import (

@@ -13,6 +13,7 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import LeaseLost, Unavailable, is_error
+from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import decode_manifest
@@ -55,12 +56,12 @@ async def marked(nodes):
     drain = node_pb2.AcquireLeaseRequest(node_id=out_id, owner="test", reason="a test", ttl_ms=60_000)
     epoch = (await typed(leader.node.AcquireLease(drain, timeout=10))).epoch
     await nodes[out_id].is_in(DRAINED)
-    await typed(leader.node.Checkpoint(node_pb2.CheckpointRequest(epoch=epoch), timeout=10))
+    await typed(leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=epoch), timeout=10))
     return leader, out_id, epoch
 
 
 def request(cluster, epoch, snapshot_id, **more):
-    return node_pb2.TakeSnapshotRequest(
+    return checkpoints_pb2.TakeSnapshotRequest(
         epoch=epoch, snapshot_id=snapshot_id, repository=str(cluster.repository), **more
     )
 
@@ -84,7 +85,7 @@ async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
 
     # Any child is not enough: the next call could then overtake this one, and be the one that is replaced.
     earlier_count = len(list_started_workers())
-    call = nodes[out_id].node.TakeSnapshot(request(cluster, epoch, snapshot_id, rate_limit=10), timeout=60)
+    call = nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, snapshot_id, rate_limit=10), timeout=60)
 
     async def started():
         return list_started_workers()[earlier_count:] or None
@@ -122,8 +123,8 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
     cluster.nodes[out_id].start()
     # The checkpoint and the lease still exist. So the backup can continue.
     await nodes[out_id].is_in(DRAINED)
-    reports = await collected(nodes[out_id].node.TakeSnapshot(request(cluster, epoch, "resumed"), timeout=60))
-    assert reports[-1].phase == node_pb2.SnapshotProgress.PHASE_DONE
+    reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "resumed"), timeout=60))
+    assert reports[-1].phase == checkpoints_pb2.SnapshotProgress.PHASE_DONE
     await typed(nodes[await leader_of(nodes)].node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
     await nodes[out_id].is_in(SERVING)
     assert [entry.snapshot_id for entry in open_repository(cluster.repository).list_snapshots()] == []
@@ -133,7 +134,7 @@ async def restore_node(node, restore):
     # A node that has finished closes its connections, and gRPC may then drop the last messages. As the coordinator
     # does, the test then relies on the state of the node.
     with contextlib.suppress(Unavailable):
-        *_, last = await collected(node.node.Restore(restore, timeout=60))
+        *_, last = await collected(node.restore.Restore(restore, timeout=60))
         assert last.done
         assert last.records >= len(BODIES)
 
@@ -141,7 +142,7 @@ async def restore_node(node, restore):
 async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp_path):
     await filled(nodes, "moved")
     leader, out_id, epoch = await marked(nodes)
-    reports = await collected(nodes[out_id].node.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))
+    reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))
     manifest = decode_manifest(reports[-1].manifest_draft)
     open_repository(cluster.repository).publish_manifest(manifest)
     await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
@@ -167,7 +168,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
                 messages = await collected(node.records.Scan(scan, timeout=30))
                 assert [record.body for message in messages for record in message.records] == BODIES
                 with raises_error(reasons.not_awaiting_restore):
-                    await collected(node.node.Restore(restore, timeout=10))
+                    await collected(node.restore.Restore(restore, timeout=10))
             # Started again with the same words it is a node like any other.
             restored.nodes[1].kill()
             restored.nodes[1].start()

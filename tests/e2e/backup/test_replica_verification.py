@@ -14,8 +14,9 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import until
 from quiesce import RID, Client, reasons
 from quiesce.errors import DamagedStore, LeaseLost
+from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.records import update
-from quiesce.v1 import node_pb2, verify_pb2
+from quiesce.v1 import node_pb2
 from quiesce.v1.records_pb2 import READ_CONSISTENCY_STALE, GetRequest
 from quiesce.v1.records_pb2_grpc import RecordsStub
 from quiesce_core.repository import open_repository
@@ -79,7 +80,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
 
     daemon.checkpoint(lease.epoch, verify=True)
     until(lambda: epochs() == [[lease.epoch]] * 3, 10, "a checkpoint on every node")
-    request = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch)
+    request = checkpoints_pb2.ComputeContentIdRequest(epoch=lease.epoch)
     held = {node: list(daemon.compute_content_id(node, request))[-1].content_id for node in cluster.members}
     assert len(set(held.values())) == 1
     assert len(held[out]) == 64
@@ -92,7 +93,7 @@ def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster,
 
     # It would take hours: the end of the lease ends it.
     leader = cluster.leader()
-    slow = verify_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
+    slow = checkpoints_pb2.ComputeContentIdRequest(epoch=lease.epoch, rate_limit=10)
     answers = daemon.compute_content_id(leader, slow)
     next(answers)
     admin.release_lease(lease.epoch)

@@ -29,7 +29,9 @@ from tests.support.e2e.users import run_json
 def find_examples() -> list[doctest.DocTest]:
     """Return each docstring with examples once. A blocking method shares the docstring of its asynchronous form."""
     names = ["quiesce", *(module.name for module in pkgutil.walk_packages(quiesce.__path__, "quiesce."))]
-    modules = [importlib.import_module(name) for name in names if not name.startswith("quiesce.v1")]
+    modules = [
+        importlib.import_module(name) for name in names if not name.startswith(("quiesce.v1", "quiesce.internal"))
+    ]
     tests = [test for module in modules for test in doctest.DocTestFinder().find(module, globs={})]
     return list({test.docstring: test for test in tests if test.examples}.values())
 

@@ -23,6 +23,7 @@ from quiesce.errors import (
     WrongCluster,
     is_error,
 )
+from quiesce.internal.v1 import checkpoints_pb2
 from quiesce.rpc import open_channel
 from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
@@ -109,7 +110,7 @@ async def test_invalid_requests_get_typed_errors(nodes):
     with pytest.raises(BatchTooLarge):
         await put(leader, "edge", *[b"x"] * 10_001)
     with raises_error(reasons.not_awaiting_restore):
-        await collected(leader.node.Restore(node_pb2.RestoreNodeRequest(), timeout=10))
+        await collected(leader.restore.Restore(node_pb2.RestoreNodeRequest(), timeout=10))
 
 
 async def test_drained_node_redirects_reads_and_catches_up(nodes):
@@ -151,8 +152,8 @@ async def test_drained_node_redirects_reads_and_catches_up(nodes):
     assert await get(out, "drained", ids) == [b"meanwhile"]
     again = node_pb2.RenewLeaseRequest(epoch=lease.epoch, ttl_ms=40_000)
     assert isinstance(await refusal(leader.node.RenewLease(again, timeout=10)), LeaseLost)
-    checkpoint = node_pb2.CheckpointRequest(epoch=lease.epoch)
-    assert isinstance(await refusal(leader.node.Checkpoint(checkpoint, timeout=10)), LeaseLost)
+    checkpoint = checkpoints_pb2.CheckpointRequest(epoch=lease.epoch)
+    assert isinstance(await refusal(leader.checkpoints.Checkpoint(checkpoint, timeout=10)), LeaseLost)
 
 
 async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
@@ -165,24 +166,32 @@ async def test_snapshot_uses_only_checkpoint_of_lease(nodes, cluster):
     await put(leader, "snap", *[b"before"] * 10)
     lease = await typed(leader.node.AcquireLease(drain(out_id), timeout=10))
     await out.is_in(DRAINED)
-    request = node_pb2.TakeSnapshotRequest(epoch=lease.epoch, snapshot_id="s-1", repository=str(cluster.repository))
+    request = checkpoints_pb2.TakeSnapshotRequest(
+        epoch=lease.epoch, snapshot_id="s-1", repository=str(cluster.repository)
+    )
     with raises_error(reasons.no_checkpoint):
-        await collected(out.node.TakeSnapshot(request, timeout=30))
-    log_position = await typed(leader.node.Checkpoint(node_pb2.CheckpointRequest(epoch=lease.epoch), timeout=10))
+        await collected(out.checkpoints.TakeSnapshot(request, timeout=30))
+    log_position = await typed(
+        leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=lease.epoch), timeout=10)
+    )
     assert log_position.epoch == lease.epoch
     await put(leader, "snap", *[b"after"] * 5)
-    reports = await collected(out.node.TakeSnapshot(request, timeout=30))
-    assert reports[-1].phase == node_pb2.SnapshotProgress.PHASE_DONE
+    reports = await collected(out.checkpoints.TakeSnapshot(request, timeout=30))
+    assert reports[-1].phase == checkpoints_pb2.SnapshotProgress.PHASE_DONE
     assert reports[-1].records == await count(out_id, nodes, "snap", before=5)
     assert str(log_position.index).encode() in reports[-1].manifest_draft
     assert list((await out.status()).checkpoints) == [lease.epoch]
 
-    wrong = node_pb2.TakeSnapshotRequest(epoch=lease.epoch - 1, snapshot_id="s-2", repository=str(cluster.repository))
+    wrong = checkpoints_pb2.TakeSnapshotRequest(
+        epoch=lease.epoch - 1, snapshot_id="s-2", repository=str(cluster.repository)
+    )
     with pytest.raises(LeaseLost):
-        await collected(out.node.TakeSnapshot(wrong, timeout=30))
-    await typed(out.node.DeleteCheckpoint(node_pb2.DeleteCheckpointRequest(epoch=lease.epoch), timeout=10))
+        await collected(out.checkpoints.TakeSnapshot(wrong, timeout=30))
+    await typed(
+        out.checkpoints.DeleteCheckpoint(checkpoints_pb2.DeleteCheckpointRequest(epoch=lease.epoch), timeout=10)
+    )
     with raises_error(reasons.no_checkpoint):
-        await collected(out.node.TakeSnapshot(request, timeout=30))
+        await collected(out.checkpoints.TakeSnapshot(request, timeout=30))
     await give_back(nodes, lease.epoch)
     await out.is_in(SERVING)
     assert not (await out.status()).checkpoints

@@ -20,7 +20,7 @@ from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.errors import FileUnusable, WrongCluster
-from quiesce.v1.peer_pb2 import LogEntry
+from quiesce.internal.v1.peer_pb2 import LogEntry
 from quiesce_node.data_directory import read_identity
 from quiesce_node.offline.salvage import Survivor, read_survivor
 from quiesce_node.store.store import Store

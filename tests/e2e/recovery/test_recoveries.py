@@ -23,8 +23,8 @@ from quiesce import RID, Client, create, reasons, update
 from quiesce.client import Coordinator
 from quiesce.client.blocking.coordinator import Recoveries
 from quiesce.errors import InvalidRequest, NotAllowed, StaleVersion, WrongCluster
+from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest
 from quiesce.rpc.conversion import to_protos
-from quiesce.v1.databases_pb2 import PublishRecoveredRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
 from tests.support.client.daemon_calls import connect_daemon_calls
 from tests.support.e2e.people import DATABASE, LONG_PAUSE_S, advanced, check_all, contents, hammer, person

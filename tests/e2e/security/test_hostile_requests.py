@@ -23,6 +23,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
 from dev.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
+from dev.harness.protocol import INTERNAL_PACKAGE, list_methods
 from dev.harness.waiting import async_until
 from quiesce import AsyncClient
 from quiesce.client import AsyncCoordinator
@@ -64,8 +65,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def methods(cluster: Cluster) -> dict[str, list[str]]:
     """The methods of the servers that are attacked, by address: the leader, and the coordinator."""
-    attacked = (cluster.members[cluster.leader()], cluster.coordinator_address)
-    return {address: found_methods(address) for address in attacked}
+    leader = cluster.members[cluster.leader()]
+    return {
+        # Reflection does not list the internal methods.
+        leader: found_methods(leader) + list_methods(INTERNAL_PACKAGE),
+        cluster.coordinator_address: found_methods(cluster.coordinator_address),
+    }
 
 
 def servers(cluster: Cluster) -> list[str]:

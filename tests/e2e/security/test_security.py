@@ -13,8 +13,8 @@ import pytest
 
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
+from dev.harness.protocol import list_methods
 from dev.harness.waiting import until
-from dev.scripts.generate_docs import list_methods
 from quiesce import Client, create, reasons
 from quiesce.errors import DuplicateKey, NotAllowed, NotAuthenticated, QuiesceError
 from quiesce.rpc.conversion import to_protos

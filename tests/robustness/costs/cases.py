@@ -10,6 +10,8 @@ from typing import Any
 from google.protobuf.message import Message
 
 from quiesce.indexing import VALUE, KeyField, encode_key
+from quiesce.internal.v1 import database_recovery_pb2
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import (
     BATCH_BYTES,
     BATCH_OPERATIONS,
@@ -19,7 +21,6 @@ from quiesce.limits import (
 )
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import records_pb2
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.records_pb2 import Expect, Operation
 from quiesce_node.store import index_sort
 from quiesce_node.store.keys import ENTRY_RID, INDEX
@@ -260,7 +261,7 @@ class Case:
         if self.command == "publish":
             return entries.command(publish_database={"name": "people"})
         if self.command == "key owners":
-            request = db.SetKeyOwnersRequest(database="people", index_name="i0")
+            request = database_recovery_pb2.SetKeyOwnersRequest(database="people", index_name="i0")
             for record in (number % max(self.records, 1) for number in range(self.operations)):
                 cluster, position = self._locate(record)
                 request.owners.add(key=self._encode_key(record), cluster=cluster, position=position)

@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar
 
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import BATCH_OPERATIONS, RECORD_BYTES
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.records_pb2 import Operation
 from tests.support.nodes import entries
 

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 
 from dev.harness.archives import MemoryObjects
 from quiesce.errors import DamagedObject
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_PRIMARY,
@@ -29,7 +30,6 @@ from quiesce.v1.changes_pb2 import (
     WatchResponse,
 )
 from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
-from quiesce.v1.peer_pb2 import Command
 from quiesce_coordinator.cluster_state.change_log import has_diverged
 from quiesce_coordinator.repositories.lineage import LineageDecisions
 from quiesce_coordinator.upkeep import pruner

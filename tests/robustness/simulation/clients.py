@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from quiesce.client.writes import ClientSession
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
-from quiesce.v1.peer_pb2 import Command, Outcome
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.records_pb2 import OpenSessionRequest
 from quiesce_node.store import StoreView
 from tests.robustness.simulation.effects import ask

@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, Unavailable
+from quiesce.internal.v1.peer_pb2 import Command, LogEntry, Membership, MembershipChange, Outcome
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, LogEntry, Membership, MembershipChange, Outcome
 from quiesce_node.raft.applier import Outcomes
 from quiesce_node.raft.membership import parse_membership_change
 from quiesce_node.raft.node import PeerMessages, Proposal, WaitingReader

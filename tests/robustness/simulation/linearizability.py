@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from quiesce.v1.peer_pb2 import Outcome
+from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.v1.records_pb2 import Operation as WriteOperation
 from tests.robustness.nemesis.history import Operation
 from tests.robustness.nemesis.linearizability import Verdict, check

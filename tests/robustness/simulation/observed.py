@@ -6,8 +6,8 @@ from collections.abc import Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from quiesce.internal.v1.peer_pb2 import Membership, Outcome
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce.v1.peer_pb2 import Membership, Outcome
 from quiesce_node.raft.applier import CheckpointMetadata, CommittedEntry
 from quiesce_node.state import ReplicatedState
 from tests.robustness.simulation.engine import StoreImage, applied_of, is_between_entries

@@ -6,8 +6,8 @@ import random
 from typing import TYPE_CHECKING
 
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Membership, MembershipChange
 from quiesce_node.membership.checks import check_learner_caught_up, check_majority_reachable
 from quiesce_node.raft import PeerProgress
 from quiesce_node.state import membership

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from quiesce.v1.peer_pb2 import Membership
+from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce_node.raft.peers import PeerClocks
 
 if TYPE_CHECKING:

@@ -8,8 +8,8 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
+from quiesce.internal.v1.peer_pb2 import LogEntry, Membership, Outcome
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.peer_pb2 import LogEntry, Membership, Outcome
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import ReplicatedState

@@ -10,8 +10,8 @@ import random
 from functools import partial
 from typing import TYPE_CHECKING
 
+from quiesce.internal.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, CompareReplicas, ReplicaReport
 from quiesce_node.repair.comparison import ReplicaReports
 from quiesce_node.state.membership import list_voter_ids
 from tests.robustness.simulation.engine import StoreImage

@@ -8,10 +8,11 @@ import random
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from quiesce.internal.v1 import checkpoints_pb2
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import node_pb2
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.records_pb2 import Operation, RecordId, WriteRequest
 from quiesce_node.store import StoreView
 from tests.robustness.simulation import schema
@@ -330,7 +331,7 @@ class Workload:
         elif kind == "renew":
             command.renew_lease.CopyFrom(node_pb2.RenewLeaseRequest(epoch=self._epoch, ttl_ms=ttl))
         elif kind == "checkpoint":
-            command.checkpoint.CopyFrom(node_pb2.CheckpointRequest(epoch=self._epoch, verify=rng.random() < 0.5))
+            command.checkpoint.CopyFrom(checkpoints_pb2.CheckpointRequest(epoch=self._epoch, verify=rng.random() < 0.5))
         else:
             command.release_lease.CopyFrom(node_pb2.ReleaseLeaseRequest(epoch=self._epoch))
 

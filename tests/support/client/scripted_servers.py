@@ -18,8 +18,8 @@ import pytest
 from quiesce import reasons
 from quiesce.client import AsyncClient
 from quiesce.errors import NotLeader, QuiesceError, WrongCluster
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.v1 import databases_pb2, databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.server import RpcServer
 from quiesce_node.state import ReplicatedState

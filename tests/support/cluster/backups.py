@@ -10,7 +10,8 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
+from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
+from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.daemon.child_protocol import Parent
 from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.worker import programs, runner

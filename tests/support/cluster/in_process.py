@@ -10,9 +10,9 @@ from random import Random
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from quiesce import Client
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.rpc.credentials import resolve_credentials
 from quiesce.v1.databases_pb2 import Database, SchemaChange
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.records_pb2 import Record
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.snapshot.lineage import Lineage

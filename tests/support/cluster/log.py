@@ -10,9 +10,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from quiesce.errors import NotLeader
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.text import clock_ms
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_node.raft.node import ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState

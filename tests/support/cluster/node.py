@@ -11,6 +11,12 @@ from typing import Any, NoReturn
 
 from dev.harness.waiting import async_until
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1 import (
+    change_log_pb2_grpc,
+    checkpoints_pb2_grpc,
+    database_recovery_pb2_grpc,
+    node_restore_pb2_grpc,
+)
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
 from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc
@@ -38,7 +44,7 @@ from quiesce_node.worker.runner import CheckpointWorkers
 from tests.support.cluster.network import Services
 from tests.support.nodes.entries import Replica, sort_index
 
-_PACKED_METHODS = {f"/quiesce.v1.{method}" for method in ("Records/Scan", "Changes/Watch", "Changes/WatchAll")}
+_PACKED_METHODS = {"/quiesce.v1.Records/Scan", "/quiesce.v1.Changes/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"}
 _STALL_S = 600.0
 
 
@@ -94,8 +100,13 @@ class NodeServices(Services):
         )
         records_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
         databases_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
+        database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, self.grpc)
         changes_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
-        node_pb2_grpc.add_NodeServicer_to_server(self._build_node_service(lineage, calls, latencies), self.grpc)
+        change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, self.grpc)
+        node = self._build_node_service(lineage, calls, latencies)
+        node_pb2_grpc.add_NodeServicer_to_server(node, self.grpc)
+        checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(node, self.grpc)
+        node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(node, self.grpc)
 
     def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:
         state, data, node_id = self._state, self._data, self._state.node_id

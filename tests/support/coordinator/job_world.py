@@ -13,15 +13,14 @@ from unittest.mock import patch
 
 from quiesce import errors, reasons
 from quiesce.errors import ErrorKind
+from quiesce.internal.v1.checkpoints_pb2 import ContentIdProgress, GetClientLatencyResponse, SnapshotProgress
 from quiesce.records import RID
 from quiesce.rpc.conversion import to_model
 from quiesce.v1 import node_pb2
 from quiesce.v1.backup_job_pb2 import PUBLICATION_IN_DOUBT, CreateBackupRequest
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_PRIMARY, Replication
 from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.latency_pb2 import GetClientLatencyResponse
-from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease, SnapshotProgress
-from quiesce.v1.verify_pb2 import ContentIdProgress
+from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeStatus, ReplicaLease
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import is_running
 from quiesce_coordinator.jobs.backup.backup_handler import BackupHandler, build_backup_job

@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 from unittest import mock
 
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID, Document, LinkBag, encode_document
 from quiesce.v1.databases_pb2 import (
     ClassDefinition,
@@ -16,7 +17,6 @@ from quiesce.v1.databases_pb2 import (
     PropertyDefinition,
     RecordCluster,
 )
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.records_pb2 import Record, RecordKind
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from tests.support.cluster import InProcessCluster

@@ -13,6 +13,7 @@ import grpc
 from dev.harness.cluster import Cluster, open_blocking_channel
 from dev.harness.waiting import async_until
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1 import checkpoints_pb2_grpc, node_restore_pb2_grpc
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import Metadata, build_auth_metadata
 from quiesce.v1 import databases_pb2_grpc, node_pb2, node_pb2_grpc, records_pb2_grpc
@@ -62,6 +63,8 @@ class RawNode:
         self.address = address
         self._channel = cast("grpc.aio.Channel", _Identified(open_channel(address, get_daemon_credentials())))
         self.node = node_pb2_grpc.NodeStub(self._channel)
+        self.checkpoints = checkpoints_pb2_grpc.CheckpointsStub(self._channel)
+        self.restore = node_restore_pb2_grpc.NodeRestoreStub(self._channel)
         self.records = records_pb2_grpc.RecordsStub(self._channel)
         self.databases = databases_pb2_grpc.DatabasesStub(self._channel)
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.access_pb2 import ROLE_WRITER
-from quiesce.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.v1.users_pb2 import TokenInfo, User
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key

@@ -3,10 +3,10 @@
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 
+from quiesce.internal.v1.peer_pb2 import Command, SetChangeLog, TrimChanges
 from quiesce.records.changes import LINK_CHANGE_KIND, ChangePosition, apply_link_change
 from quiesce.v1.changes_pb2 import Change, ClusterChange
 from quiesce.v1.databases_pb2 import Database
-from quiesce.v1.peer_pb2 import Command, SetChangeLog, TrimChanges
 from quiesce_core._native import record_hash
 from quiesce_node.store import keys
 from quiesce_node.store.store import Store

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.verify_pb2 import RecordVerificationRequest
+from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
+from quiesce.internal.v1.peer_pb2 import Command
 from tests.robustness.simulation.content import check_checksums
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, command, create, dump_store

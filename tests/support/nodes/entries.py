@@ -12,8 +12,9 @@ from typing import Any
 
 from quiesce import reasons
 from quiesce.errors import NotApplied
+from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import node_pb2, peer_pb2, records_pb2
+from quiesce.v1 import node_pb2, records_pb2
 from quiesce_node.index_build.steps import iter_build_steps
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store import SnapshotReader, keys
@@ -153,7 +154,7 @@ def renew(
 
 
 def checkpoint_command(epoch: int, *, verify: bool = False) -> peer_pb2.Command:
-    return command(checkpoint=node_pb2.CheckpointRequest(epoch=epoch, verify=verify))
+    return command(checkpoint=checkpoints_pb2.CheckpointRequest(epoch=epoch, verify=verify))
 
 
 def release_lease(epoch: int) -> peer_pb2.Command:

@@ -5,8 +5,9 @@ from typing import Any
 from hypothesis import strategies as st
 
 from quiesce.indexing import KEY_TYPES
+from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import node_pb2, peer_pb2, records_pb2
+from quiesce.v1 import node_pb2, records_pb2
 from quiesce_core.schema.constraints import PROPERTY_TYPES
 from tests.support.nodes.entries import (
     BLOB,
@@ -384,7 +385,7 @@ KINDS_OF_COMMAND: dict[str, st.SearchStrategy[Any]] = {
     "acquire_lease": st.builds(node_pb2.AcquireLeaseRequest, node_id=U64, owner=TEXTS, reason=TEXTS, ttl_ms=U64),
     "renew_lease": st.builds(node_pb2.RenewLeaseRequest, epoch=EPOCHS, ttl_ms=U64),
     "release_lease": st.builds(node_pb2.ReleaseLeaseRequest, epoch=EPOCHS),
-    "checkpoint": st.builds(node_pb2.CheckpointRequest, epoch=EPOCHS),
+    "checkpoint": st.builds(checkpoints_pb2.CheckpointRequest, epoch=EPOCHS),
     "advance_clock": st.builds(peer_pb2.AdvanceClock),
     "change_membership": MEMBERSHIP_CHANGES,
     "adopt_membership": MEMBERSHIPS,

@@ -12,8 +12,8 @@ from hypothesis import HealthCheck, Phase, event, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import open_repository
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.pages import DATABASE_PAGE

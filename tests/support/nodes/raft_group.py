@@ -14,8 +14,17 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.addresses import to_internal_address
 from quiesce.errors import NoLeader, NotLeader, QuiesceError, is_error
+from quiesce.internal.v1.peer_pb2 import (
+    Command,
+    Failure,
+    LogEntry,
+    Membership,
+    MembershipChange,
+    Outcome,
+    PeerHello,
+    RaftBatch,
+)
 from quiesce.v1.node_pb2 import NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, Failure, LogEntry, Membership, MembershipChange, Outcome, PeerHello, RaftBatch
 from quiesce_node.raft import CheckpointMetadata, CommittedEntry, Consensus, ConsensusOptions, initialise_log
 from quiesce_node.raft.transport import PeerServer, open_peer_call
 from quiesce_node.state.membership import adopt_initial_members, apply_change, change_addresses

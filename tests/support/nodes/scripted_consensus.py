@@ -6,8 +6,8 @@ from types import SimpleNamespace
 from typing import Any
 
 from quiesce.errors import NoLeader, NotLeader, QuiesceError
+from quiesce.internal.v1.peer_pb2 import DivergedNodes
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER, ReplicaLease
-from quiesce.v1.peer_pb2 import DivergedNodes
 from quiesce_node.raft import ConsensusOptions, ConsensusStatus, PeerProgress
 from quiesce_node.raft.peers import DiskState, Peers
 from quiesce_node.serving.leadership import NodeLeadership

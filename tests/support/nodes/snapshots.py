@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 
 from dev.harness.reference_segments import PAGE_POSITIONS, decode_segment, encode_page, encode_segments
 from quiesce.errors import DamagedObject
+from quiesce.internal.v1.checkpoints_pb2 import TakeSnapshotRequest
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.text import clock_ms
 from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
-from quiesce.v1.node_pb2 import TakeSnapshotRequest
-from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import record_hash
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, open_repository

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quiesce.v1.changes_pb2 import ApplyChangesRequest, ChangeRoleRequest, Replication, StandbySource
-from quiesce.v1.peer_pb2 import Command
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest
+from quiesce.internal.v1.peer_pb2 import Command
+from quiesce.v1.changes_pb2 import Replication, StandbySource
 from quiesce_coordinator.standby.follower import FileRequests, read_next_file
 from quiesce_node.offline.restore import restore_node
 from quiesce_node.serving.proposals import raise_on_failure

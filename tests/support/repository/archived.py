@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 from dev.harness.archives import get_position
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.snapshot.manifest import Manifest

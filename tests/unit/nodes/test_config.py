@@ -8,8 +8,8 @@ from dev.harness.paths import ROOT
 from quiesce import reasons
 from quiesce.addresses import format_members, parse_members
 from quiesce.errors import DamagedStore, InvalidConfiguration
+from quiesce.internal.v1.peer_pb2 import Membership
 from quiesce.v1.node_pb2 import CheckpointPosition
-from quiesce.v1.peer_pb2 import Membership
 from quiesce_core.daemon.configuration import read_toml
 from quiesce_core.snapshot.containers import seal_json, unseal_json
 from quiesce_node.config import KEYS, NodeConfig, parse_node_config

@@ -10,8 +10,8 @@ import pytest
 from dev.harness.paths import ROOT
 from quiesce import reasons
 from quiesce.errors import NotLeader
+from quiesce.internal.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from quiesce.v1.node_pb2 import ClusterLevel, HoldLevelRequest, ReleaseLeaseRequest
-from quiesce.v1.peer_pb2 import AdvanceClock, Command, Outcome
 from quiesce_node import levels
 from quiesce_node.levels import compute_next_level
 from quiesce_node.serving.proposals import Proposer

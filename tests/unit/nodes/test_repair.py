@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from quiesce.internal.v1.peer_pb2 import ReplicaReport
 from quiesce.text import DAY_MS, clock_ms
-from quiesce.v1.peer_pb2 import ReplicaReport
 from quiesce_node.data_directory import DataDirectory
 from quiesce_node.repair import history
 from quiesce_node.repair.comparison import ReplicaReports

@@ -23,6 +23,7 @@ from quiesce.errors import (
     Unavailable,
     is_error,
 )
+from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.v1.node_pb2 import (
     NODE_ROLE_LEADER,
     SERVING_STATE_CATCHING_UP,
@@ -33,7 +34,6 @@ from quiesce.v1.node_pb2 import (
     RepositoryProtection,
     ServingState,
 )
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_coordinator.jobs.backup.replicas import ClusterSurvey, CurrentLease, ReplicaContentId, ReplicaStatus
 from quiesce_core.base.log_time import compute_lease_end_ms
 from quiesce_core.server.daemon_client import DaemonAdmin

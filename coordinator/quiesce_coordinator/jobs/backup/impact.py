@@ -13,8 +13,8 @@ import structlog
 
 from quiesce.errors import QuiesceError
 from quiesce.text import clock_ms, format_duration
+from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait, LatencyPoint
 from quiesce.v1.jobs_pb2 import Job
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, LatencyPoint
 from quiesce.v1.node_pb2 import NodeStatus, ServingState
 from quiesce_core.base.client_impact import impact_to_json
 from quiesce_core.server.daemon_client import DaemonAdmin

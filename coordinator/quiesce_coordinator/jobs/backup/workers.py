@@ -8,11 +8,15 @@ from collections.abc import Sequence
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryUnreachable
+from quiesce.internal.v1.checkpoints_pb2 import (
+    ComputeContentIdRequest,
+    RecordVerificationRequest,
+    SnapshotProgress,
+    TakeSnapshotRequest,
+)
 from quiesce.limits import MESSAGE_BYTES
 from quiesce.text import format_node_ids, format_size
 from quiesce.v1.jobs_pb2 import StepProgress
-from quiesce.v1.node_pb2 import SnapshotProgress, TakeSnapshotRequest
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, RecordVerificationRequest
 from quiesce_coordinator.jobs.backup.cluster import ReplicaVerification
 from quiesce_coordinator.jobs.backup.replicas import ReplicaContentId, compare_replicas
 from quiesce_coordinator.jobs.runner import JobRunner

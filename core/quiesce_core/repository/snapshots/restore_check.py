@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.node_pb2 import RestoreExclusions
-from quiesce.v1.peer_pb2 import Account
 from quiesce_core.repository.repository import ObjectListing, Repository
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.users import read_changed_accounts

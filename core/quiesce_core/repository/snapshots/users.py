@@ -12,8 +12,8 @@ from google.protobuf.message import DecodeError
 from msgspec.structs import replace
 
 from quiesce import reasons
+from quiesce.internal.v1.peer_pb2 import Account, UserTable
 from quiesce.v1.changes_pb2 import AccountChange
-from quiesce.v1.peer_pb2 import Account, UserTable
 from quiesce_core.repository.repository import Repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.containers import compute_digest

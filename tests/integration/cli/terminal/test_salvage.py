@@ -11,8 +11,8 @@ from click.testing import CliRunner, Result
 
 from quiesce import reasons
 from quiesce.errors import FileUnusable, Unavailable, is_error
+from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
 from quiesce.v1.node_pb2 import NodeStatus
-from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_cli.terminal.commands.cluster.salvage import salvage_data
 from quiesce_cli.terminal.output import Output
 from quiesce_node.data_directory import DataDirectory, read_identity

@@ -11,9 +11,9 @@ import pytest
 from quiesce import errors, reasons
 from quiesce.client import AsyncClient, AsyncCoordinator
 from quiesce.errors import FINAL_OUTCOME_FIELD, NotApplied, NotAuthenticated, OutcomeUnknown, QuiesceError, UnknownClass
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import create
 from quiesce.v1 import databases_pb2, policies_pb2_grpc
-from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.server import RpcServer
 from tests.support.client.scripted_servers import ScriptedServers, drop_response, hang, refuse
 from tests.support.errors import raises_error

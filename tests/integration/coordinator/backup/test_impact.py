@@ -11,9 +11,9 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce import errors
-from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.internal.v1.checkpoints_pb2 import GetClientLatencyResponse
+from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait, CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait, GetClientLatencyResponse
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.jobs.backup.impact import TIMELINE_POINTS, ImpactTracker, LatencyMonitor, LatencyTimeline
 from quiesce_coordinator.jobs.backup.timeouts import BackupStep

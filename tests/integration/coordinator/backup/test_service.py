@@ -18,11 +18,12 @@ from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.backups import AsyncBackups
 from quiesce.client.coordinator.snapshots import AsyncSnapshots
 from quiesce.errors import ErrorKind
+from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms
 from quiesce.v1 import backup_job_pb2, backups_pb2_grpc, jobs_pb2, jobs_pb2_grpc, snapshots_pb2_grpc
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, JobProgress
-from quiesce.v1.node_pb2 import RepositoryWait, SnapshotProgress
+from quiesce.v1.node_pb2 import RepositoryWait
 from quiesce_cli.terminal.formatting import format_job
 from quiesce_coordinator.api.jobs import BackupsService, JobsService
 from quiesce_coordinator.jobs import manager

@@ -10,10 +10,10 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, JobTakenOver, UnknownDatabase
+from quiesce.internal.v1 import database_recovery_pb2
+from quiesce.internal.v1.peer_pb2 import Command, FormerDatabases
 from quiesce.limits import FORMER_DATABASES
 from quiesce.records.types import MAX_CLUSTER_ID
-from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.peer_pb2 import Command, FormerDatabases
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core.recovery.attempt import RecoveryAttempt
 from quiesce_core.recovery.hidden import settle_attempts
@@ -314,5 +314,7 @@ def test_settling_drops_earlier_attempts_and_finds_the_published_one(site: Site)
 )
 def test_refused_publication_changes_nothing(site: Site, fields: dict[str, Any], reason: str) -> None:
     site.replica.apply_ok(entries.new_database("hidden", importing=True))
-    request = db.PublishRecoveredRequest(**{"database": "hidden", **fields}, source={"next_positions": {1: 5}})
+    request = database_recovery_pb2.PublishRecoveredRequest(
+        **{"database": "hidden", **fields}, source={"next_positions": {1: 5}}
+    )
     assert site.replica.apply_refused(command(publish_recovered=request))[0] == reason

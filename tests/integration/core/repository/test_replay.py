@@ -17,13 +17,13 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import BATCH_BYTES
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.point_queries import build_visible_definition
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.changes_pb2 import Change
 from quiesce.v1.node_pb2 import RestoreExclusions
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.recovery_target_pb2 import ResolvedTarget
 from quiesce_coordinator.jobs.drill.archive_proof import ProofTask, prove_snapshot
 from quiesce_coordinator.jobs.drill.assertions import DrillAssertion

@@ -10,8 +10,8 @@ import grpc.aio
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 
+from dev.harness.protocol import list_methods
 from dev.harness.waiting import async_until
-from dev.scripts.generate_docs import list_methods
 from quiesce.errors import NotAuthenticated, ServerOverloaded
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER

@@ -13,12 +13,13 @@ import pytest
 from quiesce import reasons
 from quiesce.client import WatchEvent
 from quiesce.errors import ChangesTrimmed, InvalidRequest, NoLeader, OutOfService, UnknownDatabase, WrongCluster
+from quiesce.internal.v1 import change_log_pb2_grpc
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.limits import BATCH_BYTES, CHANGE_LOG_KEPT_S, RECORD_BYTES
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import changes_pb2_grpc, node_pb2, node_pb2_grpc
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.changes_pb2 import WatchRequest
-from quiesce.v1.peer_pb2 import Command
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import AdmissionController
@@ -85,9 +86,10 @@ class WatchedNode(node_pb2_grpc.NodeServicer):
         self.leader = replica
         self.members = node_pb2.MemberList(cluster_id=CLUSTER_ID)
         self.server = RpcServer("127.0.0.1:0")
-        packed = {f"/quiesce.v1.Changes/{method}" for method in ("Watch", "WatchAll")}
+        packed = {"/quiesce.v1.Changes/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"}
         intake = self.server.create_intake(calls.create_pool("calls", 100), packed=packed)
         changes_pb2_grpc.add_ChangesServicer_to_server(self.service, intake.as_server)
+        change_log_pb2_grpc.add_ChangeLogServicer_to_server(self.service, intake.as_server)
         node_pb2_grpc.add_NodeServicer_to_server(self, self.server.grpc)
 
     async def ListMembers(self, _request: Any, _context: Any) -> node_pb2.MemberList:  # noqa: N802

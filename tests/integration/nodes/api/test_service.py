@@ -12,6 +12,7 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.client.connections import CLUSTER_ID_KEY
 from quiesce.errors import DamagedStore, DiskFailed, InvalidRequest, NoLeader, OutOfService, WrongCluster, is_error
+from quiesce.internal.v1 import checkpoints_pb2, checkpoints_pb2_grpc, node_restore_pb2_grpc
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.v1 import databases_pb2, node_pb2, node_pb2_grpc, records_pb2, records_pb2_grpc, users_pb2, users_pb2_grpc
 from quiesce_core.server.server import RpcServer
@@ -341,13 +342,16 @@ async def test_node_awaiting_restore(tmp_path):
     port = server.listen()
     service = RestoringService(parse_node_config({"node_id": 2, "data": tmp_path}), load, authorizer=None)
     node_pb2_grpc.add_NodeServicer_to_server(service, server.grpc)
+    node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
         node, records = node_pb2_grpc.NodeStub(channel), records_pb2_grpc.RecordsStub(channel)
+        restore = node_restore_pb2_grpc.NodeRestoreStub(channel)
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
         for call in (
             records.Get(records_pb2.GetRequest()),
             node.AcquireLease(node_pb2.AcquireLeaseRequest()),
+            checkpoints_pb2_grpc.CheckpointsStub(channel).Checkpoint(checkpoints_pb2.CheckpointRequest()),
             records.Scan(records_pb2.ScanRequest()).read(),
             users_pb2_grpc.UsersStub(channel).Create(users_pb2.CreateUserRequest()),
         ):
@@ -355,9 +359,9 @@ async def test_node_awaiting_restore(tmp_path):
                 await call
             assert is_error(from_rpc_error(caught.value, addresses=""), reasons.awaiting_restore)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
-            _ = [report async for report in node.Restore(restore_request(snapshot_id="bad"))]
+            _ = [report async for report in restore.Restore(restore_request(snapshot_id="bad"))]
         assert isinstance(from_rpc_error(caught.value, addresses=""), NoLeader)
-        reports = [report async for report in node.Restore(restore_request())]
+        reports = [report async for report in restore.Restore(restore_request())]
         assert (reports[-1].done, reports[-1].pages_done, reports[-1].node_id) == (True, 3, 2)
         assert await asyncio.wait_for(service.restored, 1) == loaded[0]
     await server.stop(0)

@@ -16,11 +16,11 @@ from quiesce import reasons
 from quiesce.client.results import Scan
 from quiesce.client.watch import WatchEvent, build_watch_request, stream_events
 from quiesce.errors import QuiesceError, UnknownClass, UnknownDatabase, is_error
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID, Record
 from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.changes_pb2 import WatchRequest, WatchResponse
-from quiesce.v1.peer_pb2 import Command
 from quiesce.v1.records_pb2 import ScanRequest
 from quiesce_node.api.changes import ChangesService
 from quiesce_node.api.records import generate_scan_responses

@@ -10,7 +10,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import DamagedStore, OutcomeUnknown, QuiesceError
-from quiesce.v1.peer_pb2 import BuildIndex
+from quiesce.internal.v1.peer_pb2 import BuildIndex
 from quiesce_node.daemon import run_until_first_completes
 from quiesce_node.index_build import builder
 from quiesce_node.store.engine import RECORDS

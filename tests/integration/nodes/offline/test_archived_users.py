@@ -13,8 +13,8 @@ from msgspec.structs import replace
 
 from dev.harness.archives import read_plain_text, read_timeline, write_archive
 from quiesce.errors import DamagedObject
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.text import format_exact_time, format_time
-from quiesce.v1.peer_pb2 import Account
 from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format

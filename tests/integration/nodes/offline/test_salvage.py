@@ -9,7 +9,8 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, FileUnusable
-from quiesce.v1 import peer_pb2, records_pb2
+from quiesce.internal.v1 import peer_pb2
+from quiesce.v1 import records_pb2
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, read_identity

@@ -21,8 +21,8 @@ from quiesce.errors import (
     WrongCluster,
     is_error,
 )
+from quiesce.internal.v1.peer_pb2 import Command, LogEntry
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
 from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.raft.disk import Disk

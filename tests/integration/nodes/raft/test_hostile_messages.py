@@ -12,7 +12,7 @@ from pathlib import Path
 
 from dev.harness.paths import ROOT
 from dev.harness.waiting import async_until
-from quiesce.v1.peer_pb2 import GetAcknowledgedRequest, GetAcknowledgedResponse, PeerHello
+from quiesce.internal.v1.peer_pb2 import GetAcknowledgedRequest, GetAcknowledgedResponse, PeerHello
 from quiesce_node.raft.transport import call_peer
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, RaftMember, send
 from tests.support.nodes.raft_messages import (

@@ -7,7 +7,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import OutcomeUnknown, is_error
-from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange
+from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange
 from quiesce_node.membership.checks import MAX_LEARNER_LAG, check_learner_caught_up, check_majority_reachable
 from quiesce_node.raft import PeerProgress, peers
 from quiesce_node.raft.node import RaftNode

@@ -7,7 +7,7 @@ import pytest
 
 from dev.harness.waiting import async_until
 from quiesce.addresses import to_internal_address
-from quiesce.v1.peer_pb2 import PeerHello, RaftBatch
+from quiesce.internal.v1.peer_pb2 import PeerHello, RaftBatch
 from quiesce_node.raft.peers import DiskState, PeerClocks, PeerLink
 from quiesce_node.raft.transport import IncomingCall, PeerServer
 from tests.support.nodes.raft_group import RaftGroup, RaftMember, free_address

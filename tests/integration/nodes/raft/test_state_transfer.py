@@ -15,7 +15,7 @@ import structlog
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import DamagedStore, is_error, suppress_errors
-from quiesce.v1.peer_pb2 import StateChunk
+from quiesce.internal.v1.peer_pb2 import StateChunk
 from quiesce_node.raft.applier import CheckpointMetadata
 from quiesce_node.raft.checkpoint_receiver import CheckpointWriter
 from quiesce_node.serving.pacing import ProposalPacer

@@ -18,7 +18,7 @@ from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.addresses import to_internal_address
 from quiesce.errors import DeadlineExceeded, InvalidRequest, QuiesceError, Unavailable
-from quiesce.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
+from quiesce.internal.v1.peer_pb2 import MeetRequest, MeetResponse, PeerHello, RaftBatch, StateChunk, StateInstalled
 from quiesce_core.server import certificates
 from quiesce_core.server.certificates import create_authority, issue_certificate
 from quiesce_core.server.shares import CallerClass

@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from dev.harness.waiting import async_until
 from quiesce.errors import DiskFailed
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.text import DAY_MS
 from quiesce.v1.databases_pb2 import IndexField
-from quiesce.v1.peer_pb2 import Command
 from quiesce_node.data_directory import DataDirectory, NodeIdentity
 from quiesce_node.disk.watermark import Watermark
 from quiesce_node.offline.check_content import ContentCheck

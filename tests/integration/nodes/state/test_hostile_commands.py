@@ -10,8 +10,8 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import QuiesceError, Scope
+from quiesce.internal.v1 import peer_pb2
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import peer_pb2
 from quiesce_node.state import ReplicatedState, commands, replicated_state
 from quiesce_node.store import index_entries
 from tests.support.nodes.entries import (

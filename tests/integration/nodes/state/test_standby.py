@@ -12,9 +12,10 @@ from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.changes_pb2 import ApplyChangesRequest, ChangeRoleRequest, WatchResponse
+from quiesce.v1.changes_pb2 import WatchResponse
 from quiesce.v1.records_pb2 import OpenSessionRequest
 from quiesce_coordinator.standby.supervisor import read_source_end
 from quiesce_core.repository import markers

@@ -11,7 +11,7 @@ import tempfile
 import pytest
 
 from dev.harness.paths import ROOT
-from quiesce.v1.node_pb2 import SnapshotProgress
+from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
 from quiesce_node.worker import priority
 from quiesce_node.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from tests.support.nodes import busy_machine

@@ -22,8 +22,8 @@ from dev.harness.reference_segments import decode_segment, encode_page
 from dev.harness.waiting import until
 from quiesce import __version__, reasons
 from quiesce.errors import DamagedStore, ErrorKind, LeaseLost, RepositoryMissing, Unavailable, UnknownDatabase
-from quiesce.v1.node_pb2 import ReplicaLease, SnapshotProgress
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
+from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress, SnapshotProgress
+from quiesce.v1.node_pb2 import ReplicaLease
 from quiesce_core.base.cgroups import count_usable_cores
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import RecoveryPoint, open_repository

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import io
 import json
-import pkgutil
 from contextlib import ExitStack
-from importlib import import_module
 
-import quiesce.v1
+from dev.harness.protocol import list_proto_files
 from quiesce.records.changes import format_statement_id
 from quiesce.rpc.fields import TIMESTAMP_FIELDS
 from quiesce.v1.audit_pb2 import AuditEntry
@@ -31,12 +29,10 @@ LISTS_OF_TIMES = {"snapshots_ms"}
 
 def test_every_field_in_milliseconds_is_known_as_a_time_or_a_duration() -> None:
     found = set()
-    for module in pkgutil.iter_modules(quiesce.v1.__path__, "quiesce.v1."):
-        if module.name.endswith("_pb2"):
-            messages = list(import_module(module.name).DESCRIPTOR.message_types_by_name.values())
-            for message in messages:
-                messages += message.nested_types
-                found |= {field.name for field in message.fields if field.name.endswith("_ms")}
+    messages = [message for file in list_proto_files() for message in file.message_types_by_name.values()]
+    for message in messages:
+        messages += message.nested_types
+        found |= {field.name for field in message.fields if field.name.endswith("_ms")}
     assert found == TIMESTAMP_FIELDS | DURATIONS | LISTS_OF_TIMES
     assert not TIMESTAMP_FIELDS & DURATIONS
 

@@ -17,7 +17,7 @@ from rich.console import Console
 from dev.harness.paths import PACKAGE_DIRECTORIES, ROOT
 from quiesce import reasons
 from quiesce.errors import UnknownDatabase
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
+from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
 from quiesce_cli.terminal.formatting import build_impact_properties
 from quiesce_cli.terminal.main import run
 from quiesce_cli.terminal.output import Column, Output

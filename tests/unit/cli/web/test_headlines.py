@@ -9,8 +9,8 @@ import pytest
 
 from quiesce.errors import RepositoryMissing, Unavailable
 from quiesce.text import DAY_MS
+from quiesce.v1.backup_job_pb2 import ClientImpact, ClientWait
 from quiesce.v1.jobs_pb2 import Job, JobState
-from quiesce.v1.latency_pb2 import ClientImpact, ClientWait
 from quiesce.v1.node_pb2 import CheckpointPosition, Member, NodeRole, NodeStatus, ReplicaLease, ServingState
 from quiesce.v1.policies_pb2 import Policy
 from quiesce.v1.snapshots_pb2 import SnapshotSummary

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quiesce.limits import REQUEST_RATE_S
-from quiesce.v1.latency_pb2 import RequestRate
+from quiesce.v1.node_pb2 import RequestRate
 from quiesce_cli.web.traffic import build_traffic_chart
 
 NOW_MS = 1_800_000_000_400

@@ -22,13 +22,13 @@ from quiesce.errors import (
     UnknownClass,
     UnknownRecord,
 )
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID, Document, LinkBag, LinkSet, Long, update
 from quiesce.sql.execution import run_command
 from quiesce.sql.parsing.parameters import Parameters
 from quiesce.sql.parsing.parser import parse_script, parse_statement
 from quiesce.sql.scripts import run_script
 from quiesce.sql.writes import changes
-from quiesce.v1.peer_pb2 import Command
 from tests.support.cluster.database import SqlDatabase, run_before_next_write
 
 

@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from dev.harness.archives import read_timeline
 from dev.harness.waiting import async_until
 from quiesce import delete, errors, reasons
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.records.changes import ChangePosition
 from quiesce.text import DAY_MS
 from quiesce.v1.changes_pb2 import Change
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_coordinator.cluster_state.change_log import fetch_change_log
 from quiesce_coordinator.policies.policies import BackupPolicy
 from quiesce_coordinator.policies.store import PolicyStore

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, Unavailable, is_error
+from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce.v1.backup_job_pb2 import BackupReport, CreateBackupRequest
 from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest, ContentIdProgress
 from quiesce_coordinator.jobs.backup.cluster import ReplicaVerification
 from quiesce_coordinator.jobs.backup.history import find_diverged_nodes, find_recently_failed_nodes
 from quiesce_coordinator.jobs.backup.replicas import ReplicaComparison, ReplicaContentId, compare_replicas

@@ -14,8 +14,8 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from google.protobuf.message import Message
 
+from dev.harness.protocol import list_methods
 from dev.harness.waiting import async_until
-from dev.scripts.generate_docs import list_methods
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotAllowed, NotAuthenticated, OutcomeUnknown, QuiesceError
 from quiesce.limits import STREAM_GRACE_S

@@ -11,7 +11,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
-from dev.scripts.generate_docs import list_methods
+from dev.harness.protocol import list_methods
 from quiesce import reasons
 from quiesce.errors import UnknownDatabase, suppress_errors
 from quiesce.v1.access_pb2 import RIGHT_SCHEMA, ROLE_ADMIN, ROLE_PURGER

@@ -8,8 +8,8 @@ import time
 from hypothesis import given
 from hypothesis import strategies as st
 
+from quiesce.internal.v1.checkpoints_pb2 import LatencyHistogram
 from quiesce.limits import REQUEST_RATE_S
-from quiesce.v1.latency_pb2 import LatencyHistogram
 from quiesce_core.server.measurements import (
     RETAINED_S,
     ClientLatencies,

@@ -8,7 +8,7 @@ import pytest
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
 
-from dev.scripts.generate_docs import list_methods
+from dev.harness.protocol import list_methods
 from quiesce import reasons
 from quiesce.errors import suppress_errors
 from quiesce.v1.changes_pb2 import CLUSTER_ROLE_DEMOTED, CLUSTER_ROLE_PRIMARY, CLUSTER_ROLE_STANDBY, Replication
@@ -27,12 +27,13 @@ BACKUPS = SNAPSHOTS | {
     "Retention/Collect",
     "Standby/Expect",
 }
+PATHS = {path.rpartition(".")[2]: path for path in list_methods()}
 STANDBY = Replication(role=CLUSTER_ROLE_STANDBY, source={"with_users": True})
 
 
 async def is_refused(replication: Replication, method: str, request: Message) -> bool:
     with suppress_errors(reasons.read_only_cluster):
-        if check := build_role_check(AsyncMock(return_value=replication), f"/quiesce.v1.{method}"):
+        if check := build_role_check(AsyncMock(return_value=replication), PATHS[method]):
             await check(request)
         return False
     return True
@@ -53,8 +54,7 @@ async def is_refused(replication: Replication, method: str, request: Message) ->
     ],
 )
 async def test_each_role_refuses_exactly_its_methods(replication: Replication, expected: set[str]) -> None:
-    methods = [method.removeprefix("/quiesce.v1.") for method in list_methods()]
-    assert {method for method in methods if await is_refused(replication, method, Empty())} == expected
+    assert {method for method in PATHS if await is_refused(replication, method, Empty())} == expected
 
 
 async def test_standby_accepts_log_outs_and_dry_runs() -> None:

@@ -14,9 +14,9 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_STALE,
     CombineRequest,

@@ -7,9 +7,10 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, InvalidRequest
+from quiesce.internal.v1 import peer_pb2
 from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, INDEX_BUILD_BATCH_RECORDS, RECORD_BYTES
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import peer_pb2, records_pb2
+from quiesce.v1 import records_pb2
 from quiesce_core.schema.changes import build_new_database, change_schema
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_core.server.shares import AdmissionController

@@ -14,9 +14,9 @@ from hypothesis import strategies as st
 
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, InvalidConfiguration, NotApplied, NotLeader, is_error
+from quiesce.internal.v1.peer_pb2 import Outcome
 from quiesce.records import create_blob
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.records_pb2 import WriteRequest
 from quiesce_core.base.paths import compute_default_reserve_bytes, read_free_bytes
 from quiesce_node.api.writes import may_use_reserve

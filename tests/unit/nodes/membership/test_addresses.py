@@ -7,7 +7,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import InvalidConfiguration, NoLeader, is_error
-from quiesce.v1.peer_pb2 import Command
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce_node.data_directory import NodeIdentity, read_identity, write_identity
 from quiesce_node.membership.addresses import AddressReconciler
 from quiesce_node.state import ReplicatedState

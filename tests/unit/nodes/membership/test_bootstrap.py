@@ -13,7 +13,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DamagedStore, DiskFailed, QuiesceError, is_error
-from quiesce.v1.peer_pb2 import MeetResponse
+from quiesce.internal.v1.peer_pb2 import MeetResponse
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.data_directory import (
     BootstrapRecord,

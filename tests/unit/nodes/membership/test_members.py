@@ -10,8 +10,8 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotLeader
+from quiesce.internal.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce.v1.node_pb2 import AddNodeRequest, ClusterLevel, MemberList, ReplaceNodeRequest
-from quiesce.v1.peer_pb2 import Command, Membership, MembershipChange, Outcome
 from quiesce_core.snapshot.lineage import Lineage
 from quiesce_node.membership.members import ClusterMembers
 from quiesce_node.raft import ConsensusStatus, PeerProgress

@@ -12,7 +12,7 @@ import pytest
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import DiskFailed, InvalidRequest, NotLeader, suppress_errors
-from quiesce.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
+from quiesce.internal.v1.peer_pb2 import ReceivedState, StateChunk, StateOffer
 from quiesce_node.raft.checkpoint_receiver import CheckpointReceiver, CheckpointStagingArea
 from quiesce_node.raft.checkpoint_sender import find_shared_files, list_files, read_missing_chunks, sum_file_sizes
 from quiesce_node.raft.disk import Disk

@@ -13,9 +13,9 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import DeadlineExceeded, ServerOverloaded, is_error, suppress_errors
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import APPLY_DELAY_S, APPLY_STALL_S, MEBIBYTE
 from quiesce.v1.node_pb2 import ClusterLevel
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce_core.server.access import CALLER
 from quiesce_node.serving.gate import ApplyStallDetector
 from quiesce_node.serving.pacing import ProposalPacer

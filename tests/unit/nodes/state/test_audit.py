@@ -8,6 +8,7 @@ import pytest
 
 from quiesce import reasons
 from quiesce.audit import check_chain, check_copies
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1.audit_pb2 import (
     AUDIT_CHAIN_ACCESS,
     AUDIT_CHAIN_ANONYMOUS,
@@ -17,7 +18,6 @@ from quiesce.v1.audit_pb2 import (
     AuditChainState,
     AuditEntry,
 )
-from quiesce.v1.peer_pb2 import Command
 from quiesce_node.state import audit
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META

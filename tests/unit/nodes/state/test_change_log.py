@@ -12,6 +12,8 @@ from rocksdict import Rdict
 
 from quiesce import reasons
 from quiesce.errors import ChangesTrimmed, DamagedStore, InvalidRequest
+from quiesce.internal.v1 import database_recovery_pb2
+from quiesce.internal.v1.peer_pb2 import Command, Membership
 from quiesce.records.changes import (
     ChangePosition,
     WatchToken,
@@ -20,7 +22,6 @@ from quiesce.records.changes import (
     parse_statement_id,
 )
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.peer_pb2 import Command, Membership
 from quiesce.v1.records_pb2 import OpenSessionRequest
 from quiesce_node.state import ReplicatedState, change_log, replicated_state
 from quiesce_node.store import SnapshotReader
@@ -162,7 +163,7 @@ def test_replacement_gives_two_changes_that_stay_together(replica: LoggingReplic
         command(publish_database=db.PublishDatabaseRequest(name="second", replaces="people"))
     )
     assert (dropped.database_id, dropped.schema.dropped, published.schema.former_name) == (1, True, "second")
-    request = db.PublishRecoveredRequest(database="first", new_name="people", replaced_name="old")
+    request = database_recovery_pb2.PublishRecoveredRequest(database="first", new_name="people", replaced_name="old")
     request.source.next_positions[40] = 5
     renamed, recovered = replica.apply_and_read(command(publish_recovered=request))
     assert (renamed.database, renamed.schema.former_name, renamed.schema.published) == ("old", "people", False)

@@ -11,9 +11,9 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from dev.harness.reference_segments import encode_page
+from quiesce.internal.v1.checkpoints_pb2 import RecordVerificationRequest
+from quiesce.internal.v1.peer_pb2 import Command, Membership
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.peer_pb2 import Command, Membership
-from quiesce.v1.verify_pb2 import RecordVerificationRequest
 from quiesce_core._native import record_hash, segment_checksum
 from quiesce_node.state.divergence import list_diverged_members
 from quiesce_node.store import keys

@@ -6,9 +6,10 @@ import pytest
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, Scope
+from quiesce.internal.v1 import peer_pb2
 from quiesce.limits import DEFINITION_BYTES, DEFINITIONS_BYTES, MESSAGE_BYTES
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import peer_pb2, records_pb2
+from quiesce.v1 import records_pb2
 from quiesce_core.schema import changes
 from quiesce_node import levels
 from quiesce_node.api.validation import validate_alter_request

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from quiesce import reasons
+from quiesce.internal.v1 import peer_pb2
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import peer_pb2, records_pb2
+from quiesce.v1 import records_pb2
 from quiesce.v1.records_pb2 import RecordId
 from quiesce_node.store.engine import PAGES
 from tests.support.errors import raises_error

@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce import reasons
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1.peer_pb2 import Command
 from quiesce_node.offline.check_content import ContentCheck
 from quiesce_node.offline.check_files import Finding, Findings
 from quiesce_node.store import keys

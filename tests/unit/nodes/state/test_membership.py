@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quiesce.v1 import peer_pb2
+from quiesce.internal.v1 import peer_pb2
 from quiesce_node.state.membership import MAX_NODES, MAX_VOTERS
 from quiesce_node.store import keys
 from quiesce_node.store.engine import META

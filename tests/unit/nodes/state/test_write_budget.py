@@ -11,9 +11,9 @@ from unittest import mock
 
 import pytest
 
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import RECORD_BYTES, WRITE_WORK
 from quiesce.v1.databases_pb2 import IndexField
-from quiesce.v1.peer_pb2 import Command, Outcome
 from quiesce.v1.records_pb2 import Expect, Operation
 from quiesce_core.schema import write_budget
 from quiesce_core.schema.write_budget import WriteBudget

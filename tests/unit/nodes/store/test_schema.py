@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
+from quiesce.internal.v1 import peer_pb2 as peer
 from quiesce.v1 import databases_pb2 as db
-from quiesce.v1 import peer_pb2 as peer
 from quiesce_node.store import keys
 from quiesce_node.store.engine import INDEXES, META, PAGES, RECORDS, SCHEMA
 from quiesce_node.store.keys import FORMER_DATABASES

@@ -8,13 +8,16 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quiesce.internal.v1 import audit_log_pb2 as _audit_log_pb2
+from quiesce.internal.v1 import change_log_pb2 as _change_log_pb2
+from quiesce.internal.v1 import checkpoints_pb2 as _checkpoints_pb2
+from quiesce.internal.v1 import database_recovery_pb2 as _database_recovery_pb2
 from quiesce.v1 import audit_pb2 as _audit_pb2
 from quiesce.v1 import changes_pb2 as _changes_pb2
 from quiesce.v1 import databases_pb2 as _databases_pb2
 from quiesce.v1 import node_pb2 as _node_pb2
 from quiesce.v1 import records_pb2 as _records_pb2
 from quiesce.v1 import users_pb2 as _users_pb2
-from quiesce.v1 import verify_pb2 as _verify_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -625,7 +628,7 @@ class Command(_message.Message):
     @_builtins.property
     def release_lease(self) -> _node_pb2.ReleaseLeaseRequest: ...
     @_builtins.property
-    def checkpoint(self) -> _node_pb2.CheckpointRequest: ...
+    def checkpoint(self) -> _checkpoints_pb2.CheckpointRequest: ...
     @_builtins.property
     def advance_clock(self) -> Global___AdvanceClock:
         """Only advances log time."""
@@ -653,13 +656,13 @@ class Command(_message.Message):
     @_builtins.property
     def hold_level(self) -> _node_pb2.HoldLevelRequest: ...
     @_builtins.property
-    def append_audit_entries(self) -> _audit_pb2.AppendAuditEntriesRequest: ...
+    def append_audit_entries(self) -> _audit_log_pb2.AppendAuditEntriesRequest: ...
     @_builtins.property
-    def record_verification(self) -> _verify_pb2.RecordVerificationRequest: ...
+    def record_verification(self) -> _checkpoints_pb2.RecordVerificationRequest: ...
     @_builtins.property
-    def set_key_owners(self) -> _databases_pb2.SetKeyOwnersRequest: ...
+    def set_key_owners(self) -> _database_recovery_pb2.SetKeyOwnersRequest: ...
     @_builtins.property
-    def publish_recovered(self) -> _databases_pb2.PublishRecoveredRequest: ...
+    def publish_recovered(self) -> _database_recovery_pb2.PublishRecoveredRequest: ...
     @_builtins.property
     def set_change_log(self) -> Global___SetChangeLog: ...
     @_builtins.property
@@ -667,9 +670,9 @@ class Command(_message.Message):
     @_builtins.property
     def trim_changes(self) -> Global___TrimChanges: ...
     @_builtins.property
-    def apply_changes(self) -> _changes_pb2.ApplyChangesRequest: ...
+    def apply_changes(self) -> _change_log_pb2.ApplyChangesRequest: ...
     @_builtins.property
-    def change_role(self) -> _changes_pb2.ChangeRoleRequest: ...
+    def change_role(self) -> _change_log_pb2.ChangeRoleRequest: ...
     @_builtins.property
     def compare_replicas(self) -> Global___CompareReplicas: ...
     def __init__(
@@ -693,7 +696,7 @@ class Command(_message.Message):
         acquire_lease: _node_pb2.AcquireLeaseRequest | None = ...,
         renew_lease: _node_pb2.RenewLeaseRequest | None = ...,
         release_lease: _node_pb2.ReleaseLeaseRequest | None = ...,
-        checkpoint: _node_pb2.CheckpointRequest | None = ...,
+        checkpoint: _checkpoints_pb2.CheckpointRequest | None = ...,
         advance_clock: Global___AdvanceClock | None = ...,
         change_membership: Global___MembershipChange | None = ...,
         adopt_membership: Global___Membership | None = ...,
@@ -702,15 +705,15 @@ class Command(_message.Message):
         change_account: Global___ChangeAccount | None = ...,
         raise_level: _node_pb2.ClusterLevel | None = ...,
         hold_level: _node_pb2.HoldLevelRequest | None = ...,
-        append_audit_entries: _audit_pb2.AppendAuditEntriesRequest | None = ...,
-        record_verification: _verify_pb2.RecordVerificationRequest | None = ...,
-        set_key_owners: _databases_pb2.SetKeyOwnersRequest | None = ...,
-        publish_recovered: _databases_pb2.PublishRecoveredRequest | None = ...,
+        append_audit_entries: _audit_log_pb2.AppendAuditEntriesRequest | None = ...,
+        record_verification: _checkpoints_pb2.RecordVerificationRequest | None = ...,
+        set_key_owners: _database_recovery_pb2.SetKeyOwnersRequest | None = ...,
+        publish_recovered: _database_recovery_pb2.PublishRecoveredRequest | None = ...,
         set_change_log: Global___SetChangeLog | None = ...,
         record_archived: _changes_pb2.ChangePosition | None = ...,
         trim_changes: Global___TrimChanges | None = ...,
-        apply_changes: _changes_pb2.ApplyChangesRequest | None = ...,
-        change_role: _changes_pb2.ChangeRoleRequest | None = ...,
+        apply_changes: _change_log_pb2.ApplyChangesRequest | None = ...,
+        change_role: _change_log_pb2.ChangeRoleRequest | None = ...,
         compare_replicas: Global___CompareReplicas | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["acquire_lease", b"acquire_lease", "adopt_membership", b"adopt_membership", "advance_clock", b"advance_clock", "alter_schema", b"alter_schema", "append_audit_entries", b"append_audit_entries", "apply_changes", b"apply_changes", "build_index", b"build_index", "change_account", b"change_account", "change_addresses", b"change_addresses", "change_membership", b"change_membership", "change_role", b"change_role", "checkpoint", b"checkpoint", "command", b"command", "compare_replicas", b"compare_replicas", "create_database", b"create_database", "drop_database", b"drop_database", "hold_level", b"hold_level", "open_session", b"open_session", "publish_database", b"publish_database", "publish_recovered", b"publish_recovered", "raise_level", b"raise_level", "record_archived", b"record_archived", "record_verification", b"record_verification", "release_lease", b"release_lease", "renew_lease", b"renew_lease", "set_change_log", b"set_change_log", "set_key_owners", b"set_key_owners", "trim_changes", b"trim_changes", "write", b"write"]  # noqa: Y015

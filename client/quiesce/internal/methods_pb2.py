@@ -1,0 +1,46 @@
+"""The methods of the package quiesce.internal.v1, generated from proto/. Do not edit."""
+
+from quiesce.rpc.method import RpcMethod
+from quiesce.internal.v1 import audit_log_pb2
+from quiesce.internal.v1 import change_log_pb2
+from quiesce.internal.v1 import checkpoints_pb2
+from quiesce.internal.v1 import database_recovery_pb2
+from quiesce.internal.v1 import node_restore_pb2
+from quiesce.v1 import changes_pb2
+from quiesce.v1 import node_pb2
+
+
+class AuditLog:
+    Append = RpcMethod("quiesce.internal.v1.AuditLog.Append", audit_log_pb2.AppendAuditEntriesRequest, audit_log_pb2.AppendAuditEntriesResponse)
+
+
+class ChangeLog:
+    WatchAll = RpcMethod("quiesce.internal.v1.ChangeLog.WatchAll", changes_pb2.WatchRequest, changes_pb2.WatchResponse)
+    ConfirmChanges = RpcMethod("quiesce.internal.v1.ChangeLog.ConfirmChanges", change_log_pb2.ConfirmChangesRequest, change_log_pb2.ConfirmChangesResponse)
+    GetChangeLog = RpcMethod("quiesce.internal.v1.ChangeLog.GetChangeLog", change_log_pb2.GetChangeLogRequest, change_log_pb2.GetChangeLogResponse)
+    GetDocumentsDigest = RpcMethod("quiesce.internal.v1.ChangeLog.GetDocumentsDigest", change_log_pb2.GetDocumentsDigestRequest, change_log_pb2.GetDocumentsDigestResponse)
+    SetChangeLog = RpcMethod("quiesce.internal.v1.ChangeLog.SetChangeLog", change_log_pb2.SetChangeLogRequest, changes_pb2.ChangeLogStatus)
+    ReportArchived = RpcMethod("quiesce.internal.v1.ChangeLog.ReportArchived", change_log_pb2.ReportArchivedRequest, changes_pb2.ChangeLogStatus)
+    GetReplication = RpcMethod("quiesce.internal.v1.ChangeLog.GetReplication", change_log_pb2.GetReplicationRequest, changes_pb2.Replication)
+    ApplyChanges = RpcMethod("quiesce.internal.v1.ChangeLog.ApplyChanges", change_log_pb2.ApplyChangesRequest, changes_pb2.Replication)
+    ChangeRole = RpcMethod("quiesce.internal.v1.ChangeLog.ChangeRole", change_log_pb2.ChangeRoleRequest, changes_pb2.Replication)
+
+
+class Checkpoints:
+    CheckRepository = RpcMethod("quiesce.internal.v1.Checkpoints.CheckRepository", checkpoints_pb2.CheckRepositoryRequest, checkpoints_pb2.CheckRepositoryResponse)
+    Checkpoint = RpcMethod("quiesce.internal.v1.Checkpoints.Checkpoint", checkpoints_pb2.CheckpointRequest, node_pb2.CheckpointPosition)
+    TakeSnapshot = RpcMethod("quiesce.internal.v1.Checkpoints.TakeSnapshot", checkpoints_pb2.TakeSnapshotRequest, checkpoints_pb2.SnapshotProgress)
+    ComputeContentId = RpcMethod("quiesce.internal.v1.Checkpoints.ComputeContentId", checkpoints_pb2.ComputeContentIdRequest, checkpoints_pb2.ContentIdProgress)
+    RecordVerification = RpcMethod("quiesce.internal.v1.Checkpoints.RecordVerification", checkpoints_pb2.RecordVerificationRequest, checkpoints_pb2.RecordVerificationResponse)
+    DeleteCheckpoint = RpcMethod("quiesce.internal.v1.Checkpoints.DeleteCheckpoint", checkpoints_pb2.DeleteCheckpointRequest, checkpoints_pb2.DeleteCheckpointResponse)
+    GetClientLatency = RpcMethod("quiesce.internal.v1.Checkpoints.GetClientLatency", checkpoints_pb2.GetClientLatencyRequest, checkpoints_pb2.GetClientLatencyResponse)
+
+
+class DatabaseRecovery:
+    SetKeyOwners = RpcMethod("quiesce.internal.v1.DatabaseRecovery.SetKeyOwners", database_recovery_pb2.SetKeyOwnersRequest, database_recovery_pb2.SetKeyOwnersResponse)
+    PublishRecovered = RpcMethod("quiesce.internal.v1.DatabaseRecovery.PublishRecovered", database_recovery_pb2.PublishRecoveredRequest, database_recovery_pb2.PublishRecoveredResponse)
+
+
+class NodeRestore:
+    PrepareRestore = RpcMethod("quiesce.internal.v1.NodeRestore.PrepareRestore", node_restore_pb2.PrepareRestoreRequest, node_restore_pb2.PrepareRestoreResponse)
+    Restore = RpcMethod("quiesce.internal.v1.NodeRestore.Restore", node_pb2.RestoreNodeRequest, node_pb2.RestoreProgress)
