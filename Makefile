@@ -94,7 +94,7 @@ simulate: $(TEST_GROUP) ## Run SEEDS seeds (200), fresh or from SEED, of whole c
 HISTORIES ?= 2000
 .PHONY: histories
 histories: $(TEST_GROUP) ## Compare each time and position of HISTORIES generated histories of backups (2000) with a model; SEED=7
-	@$(BIN)/python -m tests.robustness.histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.backup_histories --count $(HISTORIES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: undos
 undos: $(TEST_GROUP) ## Compare generated undos and recoveries with a model: UNDOS=500 histories in one process, REAL=20 with daemons; SEED=7
@@ -102,17 +102,17 @@ undos: $(TEST_GROUP) ## Compare generated undos and recoveries with a model: UND
 
 .PHONY: networks
 networks: tools ## Back up, copy, archive, prune and restore over SEEDS generated links (200) that are slow or interrupted; SEED=7
-	@$(BIN)/python -m tests.robustness.networks --count $(SEEDS) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.slow_networks --count $(SEEDS) $(if $(SEED),--seed $(SEED))
 
 DAMAGES ?= 500
 .PHONY: damage
 damage: $(TEST_GROUP) ## Damage the files of one node of three under load, in DAMAGES generated cases (500); SEED=7
 	$(call say,damaged files: $(DAMAGES) cases)
-	@$(BIN)/python -m tests.robustness.damage --count $(DAMAGES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.disk_damage --count $(DAMAGES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: costs
 costs: $(TEST_GROUP) ## Search for the requests that take the most processor time; MINUTES=10, SEED=7
-	@$(BIN)/python -m tests.robustness.costs --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.costly_requests --minutes $(MINUTES) $(if $(SEED),--seed $(SEED))
 
 .PHONY: mutants
 mutants: tools ## Plant each deliberate bug of tests/robustness/mutants in a copy of the code; the tests must see it. SAMPLE=8, MUTANTS="part of a name"
@@ -123,11 +123,11 @@ MINUTES ?= 2
 .PHONY: nemesis
 nemesis: tools ## Kill, stop, partition and slow down five nodes, and judge what clients saw; MINUTES=30, SEED=7, RECOVERY_POINTS=0, STANDBY=1
 	$(call say,nemesis: $(MINUTES) minutes of faults)
-	@$(BIN)/python -m tests.robustness.nemesis --minutes $(MINUTES) $(if $(STANDBY),--standby --nodes 3) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
+	@$(BIN)/python -m tests.robustness.chaos --minutes $(MINUTES) $(if $(STANDBY),--standby --nodes 3) $(if $(RECOVERY_POINTS),--points $(RECOVERY_POINTS)) $(if $(SEED),--seed $(SEED))
 
 .PHONY: deaths
 deaths: $(TEST_GROUP) ## Send SIGKILL, SIGTERM or SIGSTOP to a daemon at every named point of a backup or recovery; SAMPLE=4, POINTS="part of a name"
-	@$(BIN)/python -m tests.robustness.deaths $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
+	@$(BIN)/python -m tests.robustness.crashes $(if $(SAMPLE),--sample $(SAMPLE)) $(POINTS)
 
 .PHONY: power-cuts
 power-cuts: $(TEST_GROUP) ## Cut the power of commands and clusters at their fsyncs, on ext4 and XFS; needs root. SAMPLE=1 for the cuts of CI, OPTIONS="-k init"

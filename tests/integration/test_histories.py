@@ -1,8 +1,8 @@
-"""A sample of the generated histories of tests/robustness/histories: P9, P17 and P19."""
+"""A sample of the generated histories of tests/robustness/backup_histories: P9, P17 and P19."""
 
 from collections import Counter
 
-from tests.robustness.histories.checks import run_history
+from tests.robustness.backup_histories.checks import run_history
 from tests.support.sampling import choose_seeds, examples
 
 

@@ -7,8 +7,8 @@ import random
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from tests.robustness.nemesis.history import Operation
-from tests.robustness.nemesis.models import Model
+from tests.robustness.chaos.history import Operation
+from tests.robustness.chaos.models import Model
 
 
 def op(kind: str, argument: Any, result: Any, invoked: int, returned: int | None, key: str = "x") -> Operation:

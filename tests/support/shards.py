@@ -24,7 +24,7 @@ def list_shards() -> dict[str, list[str]]:
     return {
         "unit": [*_PYTEST, "tests/unit", "tests/integration"],
         **{folder.name: [*_PYTEST, str(folder)] for folder in folders},
-        "deaths": ["-m", "tests.robustness.deaths", "--sample", "40", "--seed", "0"],
+        "deaths": ["-m", "tests.robustness.crashes", "--sample", "40", "--seed", "0"],
     }
 
 

@@ -3,7 +3,7 @@
 `QUIESCE_FAILPOINT` in the environment of a process selects one. `node.drained` ends the process by SIGKILL at that
 point, like a power failure. `node.drained:SIGTERM` sends this signal instead, and continues. `node.drained@FILE`
 creates FILE and waits until FILE is removed, for a minute at most.
-`tests/robustness/deaths` lists the failpoints and tests each of them.
+`tests/robustness/crashes` lists the failpoints and tests each of them.
 """
 
 from __future__ import annotations

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from quiesce import reasons
 from tests.compat.upgrade.builds import Build
-from tests.robustness.deaths.harness import CrashHarness, InvariantViolated
+from tests.robustness.crashes.harness import CrashHarness, InvariantViolated
 
 _SERVES_S = 90.0
 _RISES_S = 20.0

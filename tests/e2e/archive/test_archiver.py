@@ -22,7 +22,7 @@ from quiesce.records import create
 from quiesce.records.changes import ChangePosition
 from quiesce.v1.health_pb2 import HealthReport
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
-from tests.robustness.deaths.archive_crashes import check_archive
+from tests.robustness.crashes.archive_crashes import check_archive
 from tests.support.e2e.metrics import scrape, value
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.errors import raises_error

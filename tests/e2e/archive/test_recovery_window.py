@@ -1,6 +1,6 @@
 """If the status is green, the restore works, and gives the right data: P17 and P19, with real processes.
 
-tests/robustness/histories draws many more combinations of these faults, without processes.
+tests/robustness/backup_histories draws many more combinations of these faults, without processes.
 """
 
 from __future__ import annotations

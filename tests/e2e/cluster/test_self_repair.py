@@ -1,4 +1,4 @@
-"""P24: when a node repairs itself, and when it must not. `tests/robustness/damage` generates the kinds of damage."""
+"""P24: when a node repairs itself, and when it must not. `tests/robustness/disk_damage` generates the damage."""
 
 from __future__ import annotations
 

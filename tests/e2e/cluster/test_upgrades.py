@@ -20,7 +20,7 @@ from tests.compat.upgrade import builds
 from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.compat.upgrade.rolling import Upgrade
-from tests.robustness.deaths.harness import CrashHarness
+from tests.robustness.crashes.harness import CrashHarness
 
 SEED = int(os.environ.get("SEED") or 1)
 THIS = builds.Build("this")

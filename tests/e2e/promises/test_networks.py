@@ -1,12 +1,12 @@
-"""A sample of the generated links of tests/robustness/networks. `make networks` runs 200 seeds."""
+"""A sample of the generated links of tests/robustness/slow_networks. `make networks` runs 200 seeds."""
 
 from dataclasses import replace
 
 import pytest
 
 from dev.harness.s3_server import find_minio
-from tests.robustness.networks.plans import STALL_TIMEOUT_S, Operation, draw_plan
-from tests.robustness.networks.runner import PASSED, run_seeds
+from tests.robustness.slow_networks.plans import STALL_TIMEOUT_S, Operation, draw_plan
+from tests.robustness.slow_networks.runner import PASSED, run_seeds
 
 SEED = 7309
 # Long enough for a very busy machine, and still shorter than the upload of the full backup.

@@ -23,7 +23,7 @@ from quiesce.v1.job_pb2 import JOB_STATE_RUNNING
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 from quiesce_core.repository import RecoveryPoint, open_repository
 from quiesce_core.repository.snapshots.targets import resolve_target
-from tests.robustness.deaths.history import RecordingWriter, judge
+from tests.robustness.crashes.history import RecordingWriter, judge
 from tests.robustness.power_cuts.machine import Machine
 from tests.robustness.power_cuts.sync_monitor import SyncMonitor
 from tests.support.e2e.people import DATABASE, make_database

@@ -6,9 +6,9 @@ from collections.abc import Callable, Mapping
 
 from quiesce.v1.peer_pb2 import Outcome
 from quiesce.v1.record_pb2 import Operation as WriteOperation
-from tests.robustness.nemesis.history import Operation
-from tests.robustness.nemesis.linearizability import Verdict, check
-from tests.robustness.nemesis.models import VersionedRegister
+from tests.robustness.chaos.history import Operation
+from tests.robustness.chaos.linearizability import Verdict, check
+from tests.robustness.chaos.models import VersionedRegister
 from tests.robustness.simulation.history import Rid
 from tests.robustness.simulation.violation import require
 

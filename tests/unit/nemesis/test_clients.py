@@ -6,9 +6,9 @@ import pytest
 
 from quiesce.errors import NoAnswer, NotLeader, OutcomeUnknown, StaleVersion, Unavailable
 from quiesce.v1.record_pb2 import OpenSessionResponse, Record, WriteResponse
-from tests.robustness.nemesis.clients import DuplicatingClient
-from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
-from tests.robustness.nemesis.recorder import Recorder
+from tests.robustness.chaos.clients import DuplicatingClient
+from tests.robustness.chaos.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
+from tests.robustness.chaos.recorder import Recorder
 
 ONE, OTHER = WriteResponse(index=5), WriteResponse(index=6, written=[Record(version=2)])
 MOVED = NotLeader(node_id=1, leader_address="b")

@@ -6,13 +6,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from quiesce.errors import InvalidRequest
-from tests.robustness.nemesis.counterexample import explain, smallest
-from tests.robustness.nemesis.history import Operation
-from tests.robustness.nemesis.key_history import Completion, KeyHistory
-from tests.robustness.nemesis.linearizability import Verdict, by_key, check
-from tests.robustness.nemesis.models import Register, UniqueKey, VersionedRegister
-from tests.robustness.nemesis.outcomes import DefiniteFailure, Indeterminate
-from tests.robustness.nemesis.recorder import Recorder
+from tests.robustness.chaos.counterexample import explain, smallest
+from tests.robustness.chaos.history import Operation
+from tests.robustness.chaos.key_history import Completion, KeyHistory
+from tests.robustness.chaos.linearizability import Verdict, by_key, check
+from tests.robustness.chaos.models import Register, UniqueKey, VersionedRegister
+from tests.robustness.chaos.outcomes import DefiniteFailure, Indeterminate
+from tests.robustness.chaos.recorder import Recorder
 from tests.support.client_histories import brute_force, cas, delete, insert, lookup, op, read, simulate_register, write
 from tests.support.sampling import examples, sample
 

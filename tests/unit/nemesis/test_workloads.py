@@ -5,13 +5,13 @@ import pytest
 
 from quiesce.records import RID, Record, encode_document
 from quiesce.records.record import RecordKind
-from tests.robustness.nemesis.faults.schedule import FAULTS, steps
-from tests.robustness.nemesis.observations import VersionObservation, contradictions
-from tests.robustness.nemesis.recorder import Recorder
-from tests.robustness.nemesis.workload_context import HistoryCut
-from tests.robustness.nemesis.workloads.bank import BALANCE, Bank, Transfer
-from tests.robustness.nemesis.workloads.key_pool import RegisterKey
-from tests.robustness.nemesis.workloads.ledger import ACCOUNTS, Ledger
+from tests.robustness.chaos.faults.schedule import FAULTS, steps
+from tests.robustness.chaos.observations import VersionObservation, contradictions
+from tests.robustness.chaos.recorder import Recorder
+from tests.robustness.chaos.workload_context import HistoryCut
+from tests.robustness.chaos.workloads.bank import BALANCE, Bank, Transfer
+from tests.robustness.chaos.workloads.key_pool import RegisterKey
+from tests.robustness.chaos.workloads.ledger import ACCOUNTS, Ledger
 
 A, B = RID(5, 0), RID(5, 1)
 

@@ -1,4 +1,4 @@
-"""Markers of earlier versions, invalid markers and copies. tests/robustness/histories covers the rest of the rule."""
+"""Markers of earlier versions, invalid markers and copies. tests/robustness/backup_histories covers the rest."""
 
 from __future__ import annotations
 

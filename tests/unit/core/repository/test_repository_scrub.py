@@ -1,11 +1,11 @@
-"""The scrub of a repository. tests/robustness/histories covers packs and change files."""
+"""The scrub of a repository. tests/robustness/backup_histories covers packs and change files."""
 
 from collections.abc import Iterator
 
 from dev.harness.archives import publish_empty_snapshot
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.storage.storage import ObjectInfo, format_manifest_name
-from tests.robustness.histories.world import Site
+from tests.robustness.backup_histories.world import Site
 
 
 class RottingBucket(Site):

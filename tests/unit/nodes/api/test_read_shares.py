@@ -20,7 +20,7 @@ from quiesce_core.server.shares import PRINCIPAL, CallerClass, Principal
 from quiesce_node.api import records, views
 from quiesce_node.store import StoreView, keys
 from quiesce_node.store.engine import INDEXES, RECORDS, get_from_snapshot
-from tests.robustness.costs.cases import Case
+from tests.robustness.costly_requests.cases import Case
 from tests.support.errors import raises_error
 from tests.support.nodes.records_node import IDS, FakeCallContext, FakeRecordsNode
 from tests.support.nodes.restored import new_replica

@@ -13,7 +13,7 @@ from quiesce.indexing import build_index_entries
 from quiesce.v1.database_pb2 import SchemaChange
 from quiesce_core.schema import write_budget
 from quiesce_node.state import databases, recovery
-from tests.robustness.costs.cases import Case
+from tests.robustness.costly_requests.cases import Case
 from tests.support.nodes.entries import Replica, alter, new_class, new_index
 from tests.support.nodes.restored import new_replica
 

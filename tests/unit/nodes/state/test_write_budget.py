@@ -20,7 +20,7 @@ from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state import commands, databases, user_work
 from quiesce_node.state.pending import PendingChanges
 from quiesce_node.state.writes import applier
-from tests.robustness.costs.cases import Case
+from tests.robustness.costly_requests.cases import Case
 from tests.support.nodes import entries
 from tests.support.nodes.entries import Replica, alter, command, create, new_class, new_database, new_index, write
 from tests.support.nodes.restored import new_replica
