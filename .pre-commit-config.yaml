@@ -1,4 +1,4 @@
-# The quick part of `make lint`, before each commit. `make hooks` installs it.
+# The quick part of `make lint`, before each commit. `make install-hooks` installs it.
 # The hooks use the tools in .venv, so their versions are those of CI.
 repos:
   - repo: local
@@ -21,7 +21,7 @@ repos:
         pass_filenames: false
       - id: page-and-workflows
         name: biome and actionlint
-        entry: make --silent lint-page lint-workflows
+        entry: make --silent lint-javascript lint-workflows
         language: system
         files: ^(cli/quiesce_cli/web/page|\.github)/
         pass_filenames: false

@@ -34,7 +34,8 @@ _PLAIN = structlog.dev.ConsoleRenderer(exception_formatter=structlog.dev.plain_t
 structlog.configure(processors=[*structlog.get_config()["processors"][:-1], _PLAIN])
 # In the background of a shell Ctrl-C is ignored, and would be by all that tests start.
 signal.signal(signal.SIGINT, signal.default_int_handler)
-# Only `make exhaustive` tries other examples in each run. How long an example takes says what else the machine does.
+# Only `make test-exhaustive` tries other examples in each run.
+# How long an example takes says what else the machine does.
 settings.register_profile(
     "quiesce", derandomize=not EXHAUSTIVE, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )

@@ -25,7 +25,7 @@ jobs:
           - { python: "3.11", command: make build && .ci/run }
           - { python: "3.12", command: make test }
           - { python: "3.13", command: make test }
-          - { python: "3.14", command: make test e2e }
+          - { python: "3.14", command: make test test-e2e }
     steps:
       - uses: actions/checkout@v5
         with:

@@ -20,27 +20,27 @@ jobs:
         target:
           - test-all
           - kubernetes
-          - exhaustive
+          - test-exhaustive
           - coverage
-          - mutants
-          - deaths
-          - power-cuts
-          - upgrade
-          - simulate SEEDS=10000
-          - histories
-          - undos
-          - networks
-          - damage
-          - costs MINUTES=10
-          - fuzz
-          - nemesis MINUTES=30
-          - nemesis MINUTES=15 STANDBY=1
-          - interop LARGE=1
+          - test-mutants
+          - test-crashes
+          - test-power-cuts
+          - test-upgrade
+          - test-simulation SEEDS=10000
+          - test-backup-histories
+          - test-undos
+          - test-slow-networks
+          - test-disk-damage
+          - test-costly-requests MINUTES=10
+          - test-fuzz
+          - test-chaos MINUTES=30
+          - test-chaos MINUTES=15 STANDBY=1
+          - test-interop LARGE=1
           - package
     steps:
       - uses: actions/checkout@v5
         with:
-          # `make upgrade` builds the commit of the last version.
+          # `make test-upgrade` builds the commit of the last version.
           fetch-depth: 0
           persist-credentials: false
       - uses: ./.github/actions/prepare
@@ -49,10 +49,10 @@ jobs:
       - if: matrix.target == 'kubernetes'
         run: sudo apt-get install --yes mmdebstrap debian-archive-keyring
       - name: Prepare for power cuts, which need root
-        if: matrix.target == 'power-cuts' || matrix.target == 'mutants'
+        if: matrix.target == 'test-power-cuts' || matrix.target == 'test-mutants'
         run: |
           sudo apt-get install --yes xfsprogs
-          make tools
+          make install-tools
           echo "AS_ROOT=1" >> "$GITHUB_ENV"
       # With `shell: bash`, a pipeline fails if any of its commands does.
       - shell: bash

@@ -1,4 +1,4 @@
-"""Emulators for tests: Azurite for Azure Blob Storage, fake-gcs-server for Google. `make tools` installs them."""
+"""Emulators for tests: Azurite for Azure, fake-gcs-server for Google. `make install-tools` installs them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real S3 server for tests: MinIO. `make tools` installs it."""
+"""A real S3 server for tests: MinIO. `make install-tools` installs it."""
 
 from __future__ import annotations
 

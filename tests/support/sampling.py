@@ -1,4 +1,4 @@
-"""Some tests have very many cases. `make test` runs a fixed sample of them, `make exhaustive` all."""
+"""Some tests have very many cases. `make test` runs a fixed sample of them, `make test-exhaustive` all."""
 
 from __future__ import annotations
 

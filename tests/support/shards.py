@@ -1,4 +1,4 @@
-"""`make test-all`: all unit, integration and e2e tests and 40 deaths, in shards of at most 20 minutes.
+"""`make test-all`: all unit, integration and e2e tests and 40 crashes, in shards of at most 20 minutes.
 
 After a failure or an interruption, the next run skips the shards that have passed. After success, it runs all again.
 """
@@ -24,7 +24,7 @@ def list_shards() -> dict[str, list[str]]:
     return {
         "unit": [*_PYTEST, "tests/unit", "tests/integration"],
         **{folder.name: [*_PYTEST, str(folder)] for folder in folders},
-        "deaths": ["-m", "tests.robustness.crashes", "--sample", "40", "--seed", "0"],
+        "crashes": ["-m", "tests.robustness.crashes", "--sample", "40", "--seed", "0"],
     }
 
 

@@ -7,4 +7,4 @@ def test_settings_reasons_and_exit_codes_are_kept() -> None:
     recorded_lines = set(RECORDED_INTERFACE.read_text().splitlines())
     assert recorded_lines
     broken_lines = recorded_lines - set(describe_interface())
-    assert not broken_lines, "if this break is intended, say in CHANGELOG.md how to move, and run `make baseline`"
+    assert not broken_lines, "if this is intended, say in CHANGELOG.md how to move, and run `make record-baseline`"

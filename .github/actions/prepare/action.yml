@@ -15,7 +15,7 @@ runs:
     - uses: Swatinem/rust-cache@v2
       with:
         workspaces: native
-    - name: Update the package lists, and allow the user namespaces of the nemesis
+    - name: Update the package lists, and allow the user namespaces of the chaos test
       shell: bash
       run: |
         sudo apt-get update

@@ -4,7 +4,8 @@ The daemon writes the task to the child's standard input, and may add orders lat
 other users of the machine can read arguments. The child writes a `ChildMessage` for each report, and one for its end.
 
 After an upgrade of the package, a daemon that was not restarted yet starts children of the new version. So later
-versions may add optional fields to tasks and reports, but must not remove or change any. `make upgrade` tests this.
+versions may add optional fields to tasks and reports, but must not remove or change any.
+`make test-upgrade` tests this.
 """
 
 from __future__ import annotations

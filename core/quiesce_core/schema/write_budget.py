@@ -3,7 +3,8 @@
 A price follows from the request, the schema and the stored records alone. It never depends on a cache, a code path or a
 clock, so all replicas refuse the same writes. The prices are replicated rules: a change needs a new level.
 
-A unit takes one or two nanoseconds of processor time at most. `make costs` looks for work whose price is too low.
+A unit takes one or two nanoseconds of processor time at most.
+`make test-costly-requests` looks for work whose price is too low.
 """
 
 from __future__ import annotations

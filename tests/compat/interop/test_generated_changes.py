@@ -1,7 +1,7 @@
 """Generated changes store the records of the real engine, a documented difference, or are refused.
 
 Before each change, a database in memory gets the records of the engine. So one difference causes no others.
-`CHANGES=2000 SEED=7 make interop` runs more of them.
+`CHANGES=2000 SEED=7 make test-interop` runs more of them.
 """
 
 from __future__ import annotations

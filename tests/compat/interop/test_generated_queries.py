@@ -1,6 +1,6 @@
 """Generated queries give the rows of the real engine, a documented difference or an error. Indexes change nothing.
 
-`QUERIES=10000 SEED=7 make interop` runs more of them. Each thousand queries has a seed and records of its own.
+`QUERIES=10000 SEED=7 make test-interop` runs more of them. Each thousand queries has a seed and records of its own.
 
 The queries read a copy in memory, without indexes. Each query whose plan an index changes also runs on a node with
 indexes, and so does a sample of the others. A query on a node takes five times as long.

@@ -129,4 +129,4 @@ def test_both_servers_give_the_same_responses(orientdb: int, quiesce: int) -> No
     text = render_page(found)
     if os.environ.get("WRITE_TABLE"):
         PAGE.write_text(text)
-    assert PAGE.read_text() == text, "docs/http.md is not up to date: run `make interop-table`"
+    assert PAGE.read_text() == text, "docs/http.md is not up to date: run `make docs-interop`"

@@ -1,4 +1,4 @@
-"""DuckDB, and with `make spark` also Spark, give the same counts and sums for a Parquet export as our SQL."""
+"""DuckDB, and with `make test-spark` also Spark, give the same counts and sums for a Parquet export as our SQL."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from quiesce_core.orientdb import compare_exports
 from tests.compat.interop.random_writer import RandomWriter
 from tests.compat.interop.round_trip import OPTIONS, RoundTripRunner
 
-# `make interop SEED=1000 SEEDS=500` tries the seeds 1000 to 1499. Seed 1020 writes a dangling link twice in a list.
+# `make test-interop SEED=1000 SEEDS=500` tries seeds 1000 to 1499. Seed 1020 writes a dangling link twice in a list.
 FIRST_SEED = int(os.environ.get("SEED") or 1020)
 SEEDS = int(os.environ.get("SEEDS") or 3)
 

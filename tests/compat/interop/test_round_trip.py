@@ -20,7 +20,7 @@ FILES = [*find_export_files(), *([] if THIRD_PARTY.is_dir() else [pytest.param(T
 @pytest.mark.promise("P10")
 def test_export_round_trips_through_quiesce_and_orientdb(passages: RoundTripRunner, path: Path) -> None:
     if path.stat().st_size > LARGE_BYTES and not os.environ.get("LARGE"):
-        pytest.skip("a large file: `make interop LARGE=1` runs it")
+        pytest.skip("a large file: `make test-interop LARGE=1` runs it")
     passage = passages.file(path)
     assert passage.changed_by_quiesce == []
     assert passage.refused == ""

@@ -1,7 +1,7 @@
 """Records the settings, error reasons and exit codes that users rely on, and that `buf breaking` cannot see.
 
 interface.txt is the baseline: a test fails if one of its lines is no longer true. After an intended break,
-`make baseline` runs this module to record it again.
+`make record-baseline` runs this module to record it again.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rolling upgrades under writes, and the data directories of older versions. `make upgrade` runs this file."""
+"""Rolling upgrades under writes, and the data directories of older versions. `make test-upgrade` runs this file."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A sample of the generated links of tests/robustness/slow_networks. `make networks` runs 200 seeds."""
+"""A sample of the generated links of tests/robustness/slow_networks. `make test-slow-networks` runs 200 seeds."""
 
 from dataclasses import replace
 

@@ -1,1 +1,1 @@
-"""The search for costly requests: `make costs`. See docs/contributing.md."""
+"""The search for costly requests: `make test-costly-requests`. See docs/contributing.md."""

@@ -1,4 +1,4 @@
-"""`make deaths`: send SIGKILL, SIGTERM or SIGSTOP at every named point of backup, recovery and archive.
+"""`make test-crashes`: send SIGKILL, SIGTERM or SIGSTOP at every named point of backup, recovery and archive.
 
 With `--storm 1000` this happens so often at random moments, while backups are made one after another.
 
@@ -89,7 +89,7 @@ def _run(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
 
 
 def _run_on_new_cluster(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
-    with tempfile.TemporaryDirectory(prefix="deaths-") as directory:
+    with tempfile.TemporaryDirectory(prefix="crashes-") as directory:
         scratch = Path(directory)
         with CrashHarness(scratch, coordinators=2, prefer=PREFERRED, small_change_log=True) as field:
             dealer = CrashInjector(field, PREFERRED, scratch)
@@ -101,23 +101,23 @@ def _run_on_new_cluster(cases: list[CrashCase]) -> Iterator[CrashResult | str]:
                     return
 
 
-def _storm(deaths: int, seed: int) -> int:
-    print(f"storm: {deaths} deaths, seed {seed}", flush=True)
+def _storm(crashes: int, seed: int) -> int:
+    print(f"storm: {crashes} crashes, seed {seed}", flush=True)
     with (
         tempfile.TemporaryDirectory(prefix="storm-") as directory,
         CrashHarness(Path(directory), coordinators=2) as field,
     ):
         storm = RandomCrashes(field, random.Random(seed))
         try:
-            for rest in storm.rage(deaths):
+            for rest in storm.rage(crashes):
                 jobs = ", ".join(f"{count} {state}" for state, count in sorted(rest.jobs.items()))
-                print(f"{rest.deaths} deaths: {jobs}, {rest.snapshots} snapshots; {rest.rest_s:.0f} s", flush=True)
+                print(f"{rest.crashes} crashes: {jobs}, {rest.snapshots} snapshots; {rest.rest_s:.0f} s", flush=True)
         except (InvariantViolated, TimeoutError, AssertionError) as error:
             print(f"WRONG: {error}\n{field.last_words()}", flush=True)
             return 1
         dealt = ", ".join(f"{count} of a {name}" for name, count in sorted(storm.dealt.items()))
         writes = sum(len(writer.created) for writer in field.writers)
-    print(f"all that must hold held: {dealt}; {writes} writes were acknowledged, none failed")
+    print(f"all invariants held: {dealt}; {writes} writes were acknowledged, none failed")
     return 0
 
 
@@ -128,10 +128,10 @@ def main(arguments: list[str]) -> int:
     )
     parser.add_argument("names", nargs="*", help="only points, or victims, whose name contains one of these")
     parser.add_argument("--sample", type=int, help="only so many")
-    parser.add_argument("--storm", type=int, metavar="DEATHS", help="so many at random moments instead")
+    parser.add_argument("--storm", type=int, metavar="CRASHES", help="so many at random moments instead")
     parser.add_argument("--seed", type=int, default=None, help="of the sample or the storm (random)")
     options = parser.parse_args(arguments)
-    certificates = tempfile.TemporaryDirectory(prefix="deaths-")
+    certificates = tempfile.TemporaryDirectory(prefix="crashes-")
     use_test_certificate(Path(certificates.name))
     Daemon.launcher = Launcher()
     atexit.register(Daemon.launcher.close)
@@ -144,7 +144,7 @@ def main(arguments: list[str]) -> int:
     ]
     if options.sample:
         cases = random.Random(options.seed).sample(cases, min(options.sample, len(cases)))
-    print(f"deaths: {len(cases)} of {len(all_cases())}", flush=True)
+    print(f"crashes: {len(cases)} of {len(all_cases())}", flush=True)
     began = time.monotonic()
     print(f"{'who dies':<36}{'at':<40}{'the job':<12}{'attempts':>8}  replica back")
     for result in _run(cases):
@@ -154,7 +154,7 @@ def main(arguments: list[str]) -> int:
         case = result.case
         line = f"{case.label:<36}{case.point:<40}{result.state:<12}{result.attempts:>8}  {result.back_s:.1f} s"
         print(line, flush=True)
-    print(f"all that must hold held: {len(cases)} deaths in {time.monotonic() - began:.0f} s")
+    print(f"all invariants held: {len(cases)} crashes in {time.monotonic() - began:.0f} s")
     return 0
 
 

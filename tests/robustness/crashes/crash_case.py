@@ -77,7 +77,7 @@ class CrashResult:
 
 
 class CrashInjector:
-    """Deals deaths at one field, one after another; `preferred` is the node that backups take."""
+    """Deals crashes at one field, one after another; `preferred` is the node that backups take."""
 
     def __init__(self, field: CrashHarness, preferred: int, scratch: Path) -> None:
         self._field = field

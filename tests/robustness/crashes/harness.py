@@ -1,4 +1,4 @@
-"""The cluster at which deaths are dealt, the clients that use it meanwhile, and what must hold after each death."""
+"""The cluster at which crashes are dealt, the clients that use it meanwhile, and what must hold after each death."""
 
 from __future__ import annotations
 

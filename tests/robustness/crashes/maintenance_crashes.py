@@ -1,4 +1,4 @@
-"""Deaths of a coordinator while it deletes the snapshots that a policy does not keep, or runs a restore drill."""
+"""Crashes of a coordinator while it deletes the snapshots that a policy does not keep, or runs a restore drill."""
 
 from __future__ import annotations
 

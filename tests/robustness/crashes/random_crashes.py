@@ -1,4 +1,4 @@
-"""Deaths at random moments, while backups are made one after another."""
+"""Crashes at random moments, while backups are made one after another."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from quiesce.errors import QuiesceError
 from quiesce.v1 import job_pb2
 from tests.robustness.crashes.harness import JOB_ENDS_S, LEASE_S, MARGIN_S, RATE, CrashHarness, InvariantViolated
 
-# After so many deaths everything is let come to rest, and looked at.
+# After so many crashes everything is let come to rest, and looked at.
 ROUND = 20
 # At least three daemons must restart, elect a leader, catch up, and continue a job.
 REST_S = 60.0
@@ -52,9 +52,9 @@ class BackupLoop(threading.Thread):
 
 @dataclass(frozen=True, slots=True)
 class QuiescentState:
-    """What was there when everything had come to rest: deaths so far, jobs by how they ended, snapshots, seconds."""
+    """What was there when everything had come to rest: crashes so far, jobs by how they ended, snapshots, seconds."""
 
-    deaths: int
+    crashes: int
     jobs: Counter[str]
     snapshots: int
     rest_s: float
@@ -68,17 +68,17 @@ class RandomCrashes:
         self._rng = rng
         self.dealt: Counter[str] = Counter()
 
-    def rage(self, deaths: int) -> Iterator[QuiescentState]:
-        """Deal so many deaths; yield whenever all that must hold was seen to hold.
+    def rage(self, crashes: int) -> Iterator[QuiescentState]:
+        """Deal so many crashes; yield whenever all that must hold was seen to hold.
 
         Raises:
             InvariantViolated: something does not.
         """
         done = 0
-        while done < deaths:
+        while done < crashes:
             backups = BackupLoop(self._field)
             backups.start()
-            for _ in range(min(ROUND, deaths - done)):
+            for _ in range(min(ROUND, crashes - done)):
                 self._one()
                 done += 1
             backups.ended.set()
@@ -103,7 +103,7 @@ class RandomCrashes:
         time.sleep(rng.choice([0.0, rng.uniform(0, 1), rng.uniform(1, 12)]))
         daemon.start()
 
-    def _rest(self, deaths: int, backups: BackupLoop) -> QuiescentState:
+    def _rest(self, crashes: int, backups: BackupLoop) -> QuiescentState:
         field = self._field
         began = time.monotonic()
         # It may just be asking for one more.
@@ -120,7 +120,7 @@ class RandomCrashes:
             raise InvariantViolated("there are no jobs: the storm shows nothing")
         snapshots = field.check_repository()
         field.check_writers()
-        return QuiescentState(deaths, jobs, snapshots, took)
+        return QuiescentState(crashes, jobs, snapshots, took)
 
 
 def _running(field: CrashHarness) -> list[job_pb2.Job]:

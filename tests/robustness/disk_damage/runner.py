@@ -85,7 +85,7 @@ async def _run_until_failure(cases: Sequence[Case]) -> Outcomes:
     except Exception:  # noqa: BLE001 - the remaining cases get a new cluster
         outcomes[case] = Outcome.FAILED
         steps = (directory / STEPS_FILE).read_text().splitlines()[-_SHOWN_STEPS:]
-        advice = f"The logs are in {directory}. To see it again: make damage SEED={case.seed} DAMAGES=1"
+        advice = f"The logs are in {directory}. To see it again: make test-disk-damage SEED={case.seed} SEEDS=1"
         print(f"Seed {case.seed} FAILED: {case}", *steps, traceback.format_exc(), advice, sep="\n", flush=True)
     else:
         shutil.rmtree(directory)

@@ -1,4 +1,7 @@
-"""Run one fuzz target: `python -m tests.robustness.fuzz TARGET`. `make fuzz` builds the instrumented library first."""
+"""Run one fuzz target: `python -m tests.robustness.fuzz TARGET`.
+
+`make test-fuzz` builds the instrumented library first.
+"""
 
 from __future__ import annotations
 

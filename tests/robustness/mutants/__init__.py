@@ -1,1 +1,1 @@
-"""Deliberate bugs (`catalog.py`). The tests must find each of them: `make mutants` plants them and looks."""
+"""Deliberate bugs (`catalog.py`). The tests must find each of them: `make test-mutants` plants them and looks."""

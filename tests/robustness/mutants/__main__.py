@@ -1,4 +1,4 @@
-"""`make mutants`: plant each deliberate bug in a copy of the project; a test must fail."""
+"""`make test-mutants`: plant each deliberate bug in a copy of the project; a test must fail."""
 
 from __future__ import annotations
 

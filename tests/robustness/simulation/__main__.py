@@ -1,4 +1,4 @@
-"""`make simulate`: run seeds; where one breaks a promise, say which, and how to see it again."""
+"""`make test-simulation`: run seeds; where one breaks a promise, say which, and how to see it again."""
 
 from __future__ import annotations
 

@@ -140,7 +140,7 @@ class Reader:
                 self._do(linked_step, (folder / name).parent)
             return True
         if "import SparkSession" in step.text and not os.environ.get("SPARK"):
-            # Only `make spark` installs it.
+            # Only `make test-spark` installs it.
             return True
         began_s, text = time.monotonic(), self._to_fixture(step.text)
         daemon = self._start_daemon(text) if _DAEMON.fullmatch(text) else None

@@ -19,7 +19,8 @@ _FATAL_DAMAGES = (
     (Target.MANIFEST, Damage.EMPTIED),
     (Target.CURRENT, Damage.ZEROED),
 )
-# These may look like a crash, or hit a file that is no longer needed. Damage inside a table is left to `make damage`,
+# These may look like a crash, or hit a file that is no longer needed.
+# Damage inside a table is left to `make test-disk-damage`,
 # because it can stay hidden until the next scrub, and another node would be damaged by then.
 _OTHER_DAMAGES = (
     (Target.MANIFEST, Damage.TAIL_CUT),

@@ -1,4 +1,4 @@
-"""LET, UNWIND, the collection functions and the metadata targets. `make interop` compares more with OrientDB."""
+"""LET, UNWIND, the collection functions and the metadata targets. `make test-interop` compares more with OrientDB."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The jobs of recoveries and their service, with attempts that the test directs. `make deaths` has real processes."""
+"""Recovery jobs and their service, with attempts that the test directs. `make test-crashes` has real processes."""
 
 from __future__ import annotations
 
