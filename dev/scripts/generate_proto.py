@@ -1,4 +1,4 @@
-"""Generates the protobuf modules, the tables of methods and the models from proto/. With --check, only compares them."""
+"""Generates the protobuf modules, the method tables and the models from proto/. With --check, only compares them."""
 
 import filecmp
 import shutil

@@ -46,7 +46,7 @@ class RpcCall(Generic[ResponseT]):
 
 
 class RpcMethod(Generic[Fields, RequestT, ResponseT]):
-    """A method with a name such as `quiesce.v1.Jobs.Get`. Its descriptor says whether it streams, and may be retried."""
+    """A method such as `quiesce.v1.Jobs.Get`. Its descriptor says whether it streams, and may be retried."""
 
     def __init__(self, name: str, request_class: Callable[Fields, RequestT], response_class: type[ResponseT]) -> None:
         self._descriptor = descriptor_pool.Default().FindMethodByName(name)

@@ -1,1 +1,0 @@
-"""The search for costly requests: `make costs`. See docs/contributing.md."""
