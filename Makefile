@@ -25,6 +25,9 @@ DOCS_GROUP := .venv/.group-docs
 PYTEST := $(BIN)/python -m pytest -n 4 --durations=10
 RUST := core/native/Cargo.toml $(wildcard core/native/Cargo.lock) $(shell find core/native/src -name '*.rs')
 CARGO_MANIFEST := --manifest-path core/native/Cargo.toml
+# maturin configures PyO3 through variables that clippy lacks. If both shared the output of PyO3's build scripts, each
+# would invalidate it, and the next build would compile PyO3 again. Another optimization level gets its own output.
+SEPARATE_PYO3 := $(foreach crate,pyo3 pyo3-ffi,--config profile.release.package.$(crate).opt-level=0)
 REPORTS := build/test-reports
 BASELINE := tests/compat/upgrade
 say = @printf '\n==> %s\n' '$(1)'
@@ -196,7 +199,7 @@ lint: lint-proto lint-javascript lint-workflows ## Check style, types, generated
 	@$(BIN)/python -m dev.scripts.check_structure
 	$(call say,Rust: format and clippy)
 	@cargo fmt $(CARGO_MANIFEST) --check
-	@cargo clippy --quiet --release --locked --all-targets $(CARGO_MANIFEST) -- -D warnings
+	@cargo clippy $(SEPARATE_PYO3) --quiet --release --locked --all-targets $(CARGO_MANIFEST) -- -D warnings
 
 .PHONY: lint-proto lint-javascript lint-workflows install-linters
 lint-proto: $(LINT_GROUP)
