@@ -76,6 +76,11 @@ def graph_export(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return write_graph_export(tmp_path_factory.mktemp("exports") / "graph.json.gz")
 
 
+def pytest_collection() -> None:
+    """Pause the garbage collector, which would scan the growing list of modules and tests again and again."""
+    gc.disable()
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
         if item.nodeid.startswith("tests/compat/interop/") and "engine" in getattr(item, "fixturenames", ()):
@@ -92,6 +97,7 @@ def pytest_collection_finish() -> None:
     """
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 def shares_a_fixture(item: pytest.Item) -> bool:

@@ -52,5 +52,5 @@ def test_short_step_gets_one_message_each_second() -> None:
 
 
 def test_long_step_gets_one_message_for_each_heartbeat() -> None:
-    # One percent takes 100 seconds.
-    assert len(list_message_times(10_000)) == 10_000 / HEARTBEAT_S
+    # One percent takes two heartbeats.
+    assert len(list_message_times(round(200 * HEARTBEAT_S))) == 200

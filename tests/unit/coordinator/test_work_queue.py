@@ -127,14 +127,19 @@ async def fail_while_postponing() -> None:
 
 @pytest.mark.parametrize("kind", WorkKind)
 @pytest.mark.parametrize("fault", ["error", "bug", "postponed"])
-async def test_all_work_that_keeps_failing_becomes_a_condition_and_a_metric(kind: WorkKind, fault: str) -> None:
+async def test_all_work_that_keeps_failing_becomes_a_condition_and_a_metric(
+    kind: WorkKind, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Virtual time is not free: the queue reads the cluster every five seconds.
+    max_postponed_s = 30
+    monkeypatch.setattr("quiesce_coordinator.upkeep.queue.MAX_POSTPONED_MS", max_postponed_s * 1000)
     run = {
         "error": AsyncMock(side_effect=RepositoryUnusable(repository="a", detail="the cause")),
         "bug": AsyncMock(side_effect=ValueError("the cause")),
         "postponed": AsyncMock(side_effect=fail_while_postponing),
     }[fault]
     async with leading([WorkItem(WorkKey(kind, "a", "p"), run, retry=RunRetry(max_ms=60_000))]) as queue:
-        await asyncio.sleep(200 + (MAX_POSTPONED_MS / 1000 if fault == "postponed" else 0))
+        await asyncio.sleep(200 + (max_postponed_s if fault == "postponed" else 0))
         results = await queue.load_results()
         [condition] = find_problems(upkeep=results).values()
         assert condition.key == (ConditionKind.UPKEEP_FAILED, f"{kind.label}/p/a")
