@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 from datetime import timedelta
-from pathlib import Path
 
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
@@ -77,10 +75,5 @@ def wait_until_restorable(cluster: Cluster) -> ArchiveStatus:
 
 def find_archiver(coordinator: Daemon) -> int | None:
     """Return the process id of a coordinator's archiver, or of the archive follower on a standby."""
-    for children in Path(f"/proc/{coordinator.pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):
-            for pid in children.read_text().split():
-                command = Path(f"/proc/{pid}/cmdline").read_bytes()
-                if b"quiesce_coordinator.upkeep" in command or b"quiesce_coordinator.standby" in command:
-                    return int(pid)
-    return None
+    pids = coordinator.find_children("run_archiver") or coordinator.find_children("run_follower")
+    return pids[0] if pids else None

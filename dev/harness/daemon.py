@@ -9,7 +9,7 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -121,6 +121,10 @@ class Daemon:
             return {stat.rpartition(")")[2].split()[0] for stat in stats} == {"T"}
         return False
 
+    def find_children(self, text: str) -> list[int]:
+        """Return the ids of its children whose command lines contain `text`, also if a launcher has forked them."""
+        return list(_find_descendants(self.pid, text))
+
     def resume(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
 
@@ -159,6 +163,21 @@ class Daemon:
         """Return the end of its output, for messages of tests."""
         text = self.log.read_text(errors="replace") if self.log.exists() else ""
         return "\n".join(text.splitlines()[-lines:])
+
+
+def _find_descendants(pid: int, text: str) -> Iterator[int]:
+    """Yield the matching processes below `pid`, without their own descendants. Any process may end meanwhile."""
+    children: list[int] = []
+    with contextlib.suppress(OSError):
+        for thread in Path(f"/proc/{pid}/task").iterdir():
+            with contextlib.suppress(OSError):
+                children += map(int, (thread / "children").read_text().split())
+    for child in children:
+        with contextlib.suppress(OSError):
+            if text.encode() in Path(f"/proc/{child}/cmdline").read_bytes():
+                yield child
+            else:
+                yield from _find_descendants(child, text)
 
 
 _NAME = re.compile(r'^quiesce: (\w+): |"reason":"(\w+)"', re.MULTILINE)

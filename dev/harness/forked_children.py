@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import socket
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,14 +49,28 @@ class _ForkedChild:
 def fork_children_with(launcher: LauncherClient, launcher_pid: int) -> None:
     """From now on, ask `launcher` for each child of this daemon."""
 
-    async def start_child(*command: str, env: dict[str, str], limit: int, **_: object) -> _ForkedChild:
+    async def start_child(
+        *command: str, env: dict[str, str], limit: int, start_new_session: bool, **_: object
+    ) -> _ForkedChild:
         module, function, _daemon_pid, memory_bytes = command[command.index(child_main.__name__) + 1 :]
         arguments = [module, function, str(launcher_pid), memory_bytes]
+        # The child must inherit what the daemon has changed since it forked the launcher.
+        os.setpriority(os.PRIO_PROCESS, launcher_pid, os.getpriority(os.PRIO_PROCESS, 0))
+        resource.prlimit(launcher_pid, resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE))
         child_stdin, stdin = _open_stream()
         child_stdout, stdout = _open_stream()
         child_stderr, stderr = _open_stream()
         with child_stdin, child_stdout, child_stderr:
-            process = launcher.start(arguments, env, child_stdout, child_stderr, child_stdin, Path.cwd())
+            process = launcher.start(
+                arguments,
+                env,
+                child_stdout,
+                child_stderr,
+                child_stdin,
+                Path.cwd(),
+                new_session=start_new_session,
+                umask=_read_umask(),
+            )
         return _ForkedChild(
             process,
             stdin=await _connect_writer(stdin),
@@ -64,6 +79,11 @@ def fork_children_with(launcher: LauncherClient, launcher_pid: int) -> None:
         )
 
     asyncio.create_subprocess_exec = start_child  # type: ignore[assignment]
+
+
+def _read_umask() -> int:
+    # `os.umask` can only read the mask by changing it, which would affect other threads.
+    return int(Path("/proc/self/status").read_text().partition("Umask:")[2].split()[0], 8)
 
 
 def _open_stream() -> tuple[IO[Any], socket.socket]:

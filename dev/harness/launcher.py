@@ -2,13 +2,16 @@
 
 Imports take most of the time of a short process, and the scenario tests start more than a thousand. So one process
 imports all modules, and forks each command from there. Run as a program, this module is that process.
+
+Each daemon gets a copy of the launcher, which forks its children (`forked_children.py`). Real starts are covered by the
+tests of `quiesce up`, the integration tests, the chaos test and the demo.
 """
 
 from __future__ import annotations
 
 import array
+import contextlib
 import ctypes
-import gc
 import importlib
 import json
 import os
@@ -17,37 +20,53 @@ import resource
 import select
 import signal
 import socket
+import ssl
 import subprocess
 import sys
+import tempfile
 import threading
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import IO, Any
 
+from botocore import UNSIGNED
+from botocore.config import Config
+
+import quiesce_cli.children
 import quiesce_cli.terminal.commands
 from dev.harness.forked_children import fork_children_with
 from dev.harness.paths import ROOT
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce_cli.__main__ import main
+from quiesce_core.base import failpoints
+from quiesce_core.base.imports import freeze_imports
 from quiesce_core.daemon import child_main
+from quiesce_core.repository.storage.bucket_connection import get_api_session
 from quiesce_node.store import engine
 
-# These act while a process starts or imports modules, so a process cannot be forked with other values.
-_ACT_AT_START = ("LD_PRELOAD", "QUIESCE_FAILPOINT")
 # With this variable, a forked process and its workers keep their priority. On a busy machine, a worker at idle priority
 # stands still for ten seconds and more, which a test with shorter timeouts would take for a hang.
 KEEP_PRIORITY_VARIABLE = "TEST_KEEP_PRIORITY"
-# If the launcher starts with this variable, the children of its daemons are forked, too. That is no default, because
-# other tests find these children by their command lines.
-FORK_CHILDREN_VARIABLE = "TEST_FORK_CHILDREN"
+# With this variable, a daemon starts its children itself. A forked child always dies with its daemon, because its
+# launcher does, so tests of that behaviour need real children.
+REAL_CHILDREN_VARIABLE = "TEST_REAL_CHILDREN"
 # The total size of a forked node's memtables in bytes. No setting makes them small on a large disk.
 MEMTABLE_VARIABLE = "TEST_MEMTABLE_BYTES"
-_CHILD_MODULES = (
-    "quiesce_node.worker.programs",
-    "quiesce_node.scrub.worker",
+# The modules that commands and daemons import late, or only in their children.
+_LATE_MODULES = (
+    "uvloop",
+    "quiesce_cli.terminal.doctor.command",
+    "quiesce_coordinator.daemon",
+    "quiesce_coordinator.jobs.recovery.child",
     "quiesce_coordinator.upkeep.archiver",
     "quiesce_core.repository.storage.bucket",
+    "quiesce_node.daemon",
+    "quiesce_node.index_build.steps",
+    "quiesce_node.scrub.worker",
+    "quiesce_node.worker.programs",
 )
+# An unused argument of the launcher. It reserves the memory for the command lines of forked processes.
+_COMMAND_LINE_PADDING = " " * 200
 _REQUEST_BYTES = 1 << 20
 _PR_SET_PDEATHSIG = 1
 
@@ -104,9 +123,18 @@ class LauncherClient:
         errors: IO[Any],
         script: IO[Any] | None = None,
         directory: Path = ROOT,
+        *,
+        new_session: bool = False,
+        umask: int | None = None,
     ) -> Forked:
         """Start `quiesce ARGUMENTS` in `directory`, with `script` on its standard input."""
-        request = {"arguments": list(arguments), "environment": dict(environment), "directory": str(directory)}
+        request = {
+            "arguments": list(arguments),
+            "environment": dict(environment),
+            "directory": str(directory),
+            "new_session": new_session or needs_own_session(arguments),
+            "umask": umask,
+        }
         files = [output, errors, *([script] if script else [])]
         return Forked(self, self.ask(request, *(file.fileno() for file in files)))
 
@@ -123,9 +151,9 @@ class Launcher(LauncherClient):
     def __init__(self) -> None:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         super().__init__(ours)
-        self._start_variables = {name: os.environ.get(name) for name in _ACT_AT_START}
+        self._preloaded_libraries = os.environ.get("LD_PRELOAD")
         with theirs:
-            command = [sys.executable, "-m", "dev.harness.launcher", str(theirs.fileno())]
+            command = [sys.executable, "-m", "dev.harness.launcher", str(theirs.fileno()), _COMMAND_LINE_PADDING]
             # Linux shares the processors between sessions. In one session, the busy processes of other tests would take
             # all the time from the workers of a backup, which have idle priority.
             self._process = subprocess.Popen(
@@ -138,24 +166,46 @@ class Launcher(LauncherClient):
 
     def can_start(self, environment: Mapping[str, str]) -> bool:
         """Return whether a forked process behaves like one that has started with this environment."""
-        is_same = all(environment.get(name) == value for name, value in self._start_variables.items())
-        return sys.platform == "linux" and is_same
+        return sys.platform == "linux" and environment.get("LD_PRELOAD") == self._preloaded_libraries
 
     def close(self) -> None:
         self._socket.close()
         self._process.wait()
 
 
-def _import_all() -> None:
-    for module in pkgutil.walk_packages(quiesce_cli.terminal.commands.__path__, "quiesce_cli.terminal.commands."):
-        importlib.import_module(module.name)
-    for name in ("quiesce_node.daemon", "quiesce_coordinator.daemon", "quiesce_cli.terminal.doctor.command"):
+def _warm_up() -> None:
+    """Do once what each process would repeat. Nothing here may start a thread, because a fork would lose it."""
+    for package in (quiesce_cli.terminal.commands, quiesce_cli.children):
+        for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+            importlib.import_module(module.name)
+    for name in _LATE_MODULES:
         importlib.import_module(name)
-    if FORK_CHILDREN_VARIABLE in os.environ:
-        for name in _CHILD_MODULES:
-            importlib.import_module(name)
-    # The first use builds the parser.
+    # The first uses build the SQL parser, load the ciphers of OpenSSL, and parse botocore's description of S3.
     parse_statement("SELECT 1")
+    ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    get_api_session().create_client("s3", region_name="us-east-1", config=Config(signature_version=UNSIGNED))
+
+
+def _set_command_line(arguments: Sequence[str]) -> None:
+    """Overwrite the command line that /proc and `ps` show, as setproctitle(3) does."""
+    # `arg_start` and `arg_end` of proc_pid_stat(5).
+    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
+    size = end - start
+    command_line = b"\0".join(map(os.fsencode, arguments))[: size - 1]
+    ctypes.memmove(start, command_line.ljust(size, b"\0"), size)
+
+
+def _set_environment(environment: Mapping[str, str]) -> None:
+    """Replace the environment, also for the modules that have already read it."""
+    os.environ.clear()
+    os.environ.update(environment)
+    tempfile.tempdir = None
+    if failpoints.ENVIRONMENT in environment:
+        importlib.reload(failpoints)
+
+
+def _get_python_variables() -> dict[str, str]:
+    return {name: value for name, value in os.environ.items() if name.startswith("PYTHON")}
 
 
 def _serve(requests: socket.socket) -> list[str] | None:
@@ -176,13 +226,15 @@ def _serve(requests: socket.socket) -> list[str] | None:
             if os.getppid() != this:
                 os._exit(1)
             requests.close()
-            if needs_own_session(request["arguments"]):
+            if request["new_session"]:
                 os.setsid()
+            if request["umask"] is not None:
+                os.umask(request["umask"])
             for number, descriptor in zip((1, 2, 0), descriptors, strict=False):
                 os.dup2(descriptor, number)
                 os.close(descriptor)
-            os.environ.clear()
-            os.environ.update(request["environment"])
+            _set_command_line(["quiesce", *request["arguments"]])
+            _set_environment(request["environment"])
             os.chdir(request["directory"])
             return list(request["arguments"])
         for descriptor in descriptors:
@@ -198,10 +250,12 @@ def _start_child_launcher() -> None:
         fork_children_with(LauncherClient(ours), launcher_pid)
         return
     ours.close()
+    _set_command_line(["launcher of children"])
     # The end of the daemon closes the socket. Then this process ends, and the system kills its children.
-    if (arguments := _serve(theirs)) is not None:
-        sys.argv = [child_main.__name__, *arguments]
-        child_main.main()
+    with contextlib.suppress(ConnectionError):
+        if (arguments := _serve(theirs)) is not None:
+            sys.argv = [child_main.__name__, *arguments]
+            child_main.main()
     os._exit(0)
 
 
@@ -221,9 +275,10 @@ if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)
     # Daemons find the usual limit of open files, and raise it themselves.
     resource.setrlimit(resource.RLIMIT_NOFILE, (1_024, resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
-    _import_all()
-    # Otherwise the garbage collection at the end of each forked process copies the memory of all modules.
-    gc.freeze()
+    # Otherwise the garbage collection in each forked process copies the memory of all modules.
+    with freeze_imports():
+        _warm_up()
+    launcher_variables = _get_python_variables()
     command = _serve(socket.socket(fileno=int(sys.argv[1])))
     if command is not None:
         sys.argv = ["quiesce", *command]
@@ -231,6 +286,8 @@ if __name__ == "__main__":
             _ignore_priority_changes()
         if MEMTABLE_VARIABLE in os.environ:
             engine.MEMTABLE_BYTES = int(os.environ[MEMTABLE_VARIABLE])
-        if FORK_CHILDREN_VARIABLE in os.environ and command[0] in ("node", "coordinator"):
+        # Tests plant code in children through PYTHONPATH, which only a new interpreter reads.
+        needs_real_children = REAL_CHILDREN_VARIABLE in os.environ or _get_python_variables() != launcher_variables
+        if command[:1] in (["node"], ["coordinator"]) and not needs_real_children:
             _start_child_launcher()
         main()

@@ -10,11 +10,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from botocore.session import get_session
-
 from dev.harness.cluster import free_port_range, set_variables
 from dev.harness.paths import program
 from dev.harness.waiting import until
+from quiesce_core.repository.storage.bucket_connection import get_api_session
 
 KEY, SECRET = "quiesce-tests", "a secret that only tests use"
 BUCKET = "backups"
@@ -75,7 +74,7 @@ class S3Server(BucketServer):
 
     def client(self) -> Any:
         """Return a client of Amazon's library, which can do everything that the server allows to the writer."""
-        return get_session().create_client(
+        return get_api_session().create_client(
             "s3",
             endpoint_url=self.endpoint,
             region_name="us-east-1",

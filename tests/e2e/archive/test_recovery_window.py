@@ -19,11 +19,13 @@ from dev.harness.archiving import CONTINUOUS_POLICY, find_archiver, wait_until_r
 from dev.harness.cli import refused
 from dev.harness.cluster import Cluster
 from dev.harness.daemon import Daemon
+from dev.harness.launcher import Launcher
 from dev.harness.waiting import until
 from quiesce import errors, reasons
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.window import compute_window
+from tests.support.cleanup import call_after_test
 from tests.support.e2e.production import has_window
 from tests.support.e2e.shop import Shop, open_shop
 
@@ -43,7 +45,9 @@ def customize_python(monkeypatch: pytest.MonkeyPatch, directory: Path, code: str
     (directory / "python").mkdir()
     (directory / "python" / "sitecustomize.py").write_text(code)
     monkeypatch.setenv("PYTHONPATH", str(directory / "python"))
-    monkeypatch.setattr(Daemon, "launcher", None)
+    launcher = Launcher()
+    call_after_test(launcher.close)
+    monkeypatch.setattr(Daemon, "launcher", launcher)
 
 
 def flip_bit(path: Path) -> None:

@@ -23,6 +23,8 @@ from tests.support.errors import raises_error
 SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
 BODIES = [b"%d" % number * 100 for number in range(3_000)]
 
+pytestmark = pytest.mark.usefixtures("real_children")
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):

@@ -129,12 +129,7 @@ def test_retention_applies_rules_and_respects_pins(cluster: Cluster, tmp_path: P
 
 def workers(cluster: Cluster) -> list[int]:
     """Return the process ids of the workers that make a snapshot; others only attest."""
-    children = (
-        int(child)
-        for node in cluster.nodes.values()
-        for child in Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text().split()
-    )
-    return [child for child in children if b"create_snapshot" in Path(f"/proc/{child}/cmdline").read_bytes()]
+    return [pid for node in cluster.nodes.values() for pid in node.find_children("create_snapshot")]
 
 
 @pytest.mark.promise("P9", fault="SIGSTOP of a worker during a collection")

@@ -191,7 +191,7 @@ class RecoveryCrashes:
             coordinator.pause()
             field.start(standby)
             self._wait_for_end(known_ids)
-            finished, children = read(), list_recovery_children(coordinator.pid)
+            finished, children = read(), coordinator.find_children("run_recovery")
             self._file.unlink()
             field.expect(lambda: not any(map(_is_alive, children)), REACHED_S, "the old child ends")
             coordinator.resume()
@@ -205,7 +205,7 @@ class RecoveryCrashes:
             self._file.unlink()
             field.start(leader)
         elif victim == CHILD_DIES:
-            [child] = list_recovery_children(coordinator.pid)
+            [child] = coordinator.find_children("run_recovery")
             os.kill(child, signal.SIGKILL)
         else:
             with self._connect() as recoveries:
@@ -251,16 +251,6 @@ def _list_names(client: Client) -> set[str]:
 
 def _has_hidden_database(client: Client) -> bool:
     return any(database.state == DATABASE_STATE_IMPORTING for database in client.raw.list_databases(all=True))
-
-
-def list_recovery_children(pid: int) -> list[int]:
-    """Return the processes of recoveries. The archiver is a child, too."""
-    children = (child for file in Path(f"/proc/{pid}/task").glob("*/children") for child in file.read_text().split())
-    return [
-        int(child)
-        for child in children
-        if b"quiesce_coordinator.jobs.recovery" in Path(f"/proc/{child}/cmdline").read_bytes()
-    ]
 
 
 def _is_alive(pid: int) -> bool:

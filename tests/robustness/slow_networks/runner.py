@@ -20,7 +20,7 @@ from pathlib import Path
 
 from dev.harness.cluster import set_variables, use_test_certificate
 from dev.harness.daemon import Daemon
-from dev.harness.launcher import FORK_CHILDREN_VARIABLE, Launcher
+from dev.harness.launcher import Launcher
 from dev.harness.s3_server import S3Server, running_s3
 from quiesce_core.base.parent_death import set_parent_death_signal
 from tests.robustness.slow_networks.plans import Plan
@@ -79,7 +79,6 @@ def _prepare_job() -> Iterator[S3Server]:
             AWS_CA_BUNDLE=None,
             # With more threads, MinIO spends processor time on waking them.
             GOMAXPROCS="1",
-            **{FORK_CHILDREN_VARIABLE: "1"},
         )
         resources.enter_context(variables)
         Daemon.launcher = resources.enter_context(contextlib.closing(Launcher()))

@@ -37,7 +37,6 @@ from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
-from tests.robustness.crashes.recovery_crashes import list_recovery_children
 from tests.robustness.undos.model import Key, Link, Recover, Undo
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes.changes import read_changes
@@ -270,7 +269,7 @@ class RealProcesses:
             return call.result()
 
     def _kill(self) -> None:
-        [child] = list_recovery_children(self._cluster.coordinator.pid)
+        [child] = self._cluster.coordinator.find_children("run_recovery")
         if self._random.random() < 0.5:
             self._cluster.coordinator.kill()
         with contextlib.suppress(ProcessLookupError):

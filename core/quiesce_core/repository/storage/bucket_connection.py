@@ -410,7 +410,7 @@ def _create_s3_store(
 
 
 @functools.cache
-def _create_api_session() -> Any:
+def get_api_session() -> Any:
     """Return a session that reads no profile. It is shared, because it loads the description of S3 slowly."""
     no_file = (None, None, os.devnull, None)
     variables = {"profile": (None, None, None, None), "config_file": no_file, "credentials_file": no_file}
@@ -428,7 +428,7 @@ def _create_api_client(settings: BucketSettings, timeout_s: float) -> Any:
         proxies=dict.fromkeys(("http", "https"), settings.proxy) if settings.proxy else {},
         s3={"addressing_style": "virtual" if settings.is_virtual_hosted else "path"},
     )
-    return _create_api_session().create_client(
+    return get_api_session().create_client(
         "s3",
         region_name=settings.region,
         endpoint_url=settings.endpoint or None,
