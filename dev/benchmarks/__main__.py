@@ -18,15 +18,12 @@ import pytest
 
 from dev.benchmarks import (
     archiver,
-    busy_undo,
     change_log,
-    large_import,
     orientdb_cases,
     page,
     parquet_export,
     quiet_day,
     recovery,
-    repositories,
     scale,
 )
 from dev.benchmarks.cases import CASES
@@ -61,15 +58,11 @@ DEFAULT = [case.name for case in CASES if case.is_default]
 # These do not compare systems, and report by themselves.
 OTHERS: dict[str, Callable[[Path], None]] = {
     "archiver": archiver.run,
-    "busy-undo": busy_undo.run,
     "change-log": change_log.run,
-    "large-import": large_import.run,
     "parquet": parquet_export.run,
     "quiet-day": quiet_day.run,
     "recover": recovery.run_recoveries,
-    "recover-ten-million": recovery.run_tenfold,
     "replay": recovery.run_replay,
-    "repositories": repositories.run,
     "scale": scale.run,
     "terabyte": terabyte.run,
 }

@@ -245,16 +245,3 @@ def run_recoveries(directory: Path) -> None:
             results.add(f"recover {CHANGED_RECORDS} records", site.recover_scattered_records(snapshot_id))
         results.compare_times("recover", "import", 1.0)
     results.report(f"Recovering from {RECORDS:,} records in a distant bucket", directory / "recover.json")
-
-
-def run_tenfold(directory: Path) -> None:
-    """Compare the recovery of scattered records among ten times as many records with that among RECORDS."""
-    results = Results()
-    small, large = (f"among {records:,}" for records in (RECORDS, 10 * RECORDS))
-    for name, records in ((small, RECORDS), (large, 10 * RECORDS)):
-        with open_site(directory, records) as site:
-            snapshot_id = site.back_up()
-            for _ in range(ROUNDS):
-                results.add(name, site.recover_scattered_records(snapshot_id))
-    results.compare_times(large, small, 2.0)
-    results.report(f"Recovering {CHANGED_RECORDS} scattered records", directory / "recover-ten-million.json")
