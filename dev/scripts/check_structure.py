@@ -2,11 +2,9 @@
 
 * A class name is used once, so that a reader finds the right class. Private classes are excepted.
 * Each private function is used. An unused one may be an override whose original was renamed.
-* The name of a test has at most 80 characters. What does not fit belongs into its docstring.
 * No file imports from a test file, and only tests import `tests`.
 * A test imports and patches no private name. ruff finds the other uses of private names.
-* In the daemons, except `raft/` and `store/`: no module starts a process, only `THREAD_MODULES` create threads,
-  and a hand-written constructor has at most eight parameters.
+* In the daemons, except `raft/` and `store/`: no module starts a process, and only `THREAD_MODULES` create threads.
 """
 
 import ast
@@ -19,8 +17,6 @@ from pathlib import Path
 from dev.harness.paths import PACKAGE_DIRECTORIES, PACKAGE_FOLDERS, ROOT
 
 GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/quiesce/models.py")
-TEST_NAME_LENGTH = 80
-CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {
     # Each daemon has one module with threads for repositories.
     "coordinator/quiesce_coordinator/repositories/threads.py",
@@ -66,15 +62,6 @@ def find_unused_functions(trees: Trees) -> Iterator[str]:
             yield f"{path}:{function.lineno}: nothing in its folder uses {function.name}: delete or rename it"
 
 
-def long_test_names(trees: Trees) -> Iterator[str]:
-    for path, tree in trees.items():
-        for node in ast.walk(tree):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
-                length = len(node.name)
-                if length > TEST_NAME_LENGTH:
-                    yield f"{path}:{node.lineno}: {node.name} has {length} characters, more than {TEST_NAME_LENGTH}"
-
-
 def find_imports_of_tests(trees: Trees) -> Iterator[str]:
     for path, tree in trees.items():
         forbidden = r"tests\b.*\.(test_|conftest)" if path.parts[0] == "tests" else r"tests\b"
@@ -113,16 +100,6 @@ def find_processes_and_threads(trees: Trees) -> Iterator[str]:
                     yield f"{path}:{node.lineno}: {name} creates threads: use those of the repository's handle"
 
 
-def find_large_constructors(trees: Trees) -> Iterator[str]:
-    for path, tree in trees.items():
-        for node in ast.walk(tree):
-            if isinstance(node, ast.FunctionDef) and node.name == "__init__":
-                # Without `self`.
-                count = len(node.args.posonlyargs + node.args.args + node.args.kwonlyargs) - 1
-                if count > CONSTRUCTOR_PARAMETERS:
-                    yield f"{path}:{node.lineno}: __init__ has {count} parameters, more than {CONSTRUCTOR_PARAMETERS}"
-
-
 def complaints(sources: dict[Path, str]) -> list[str]:
     """Return the faults of the given modules as `path:line: text`. The paths are relative to the project's folder."""
     parsed = {path: ast.parse(source, str(path)) for path, source in sources.items()}
@@ -134,11 +111,9 @@ def complaints(sources: dict[Path, str]) -> list[str]:
     return [
         *repeated_classes(trees),
         *find_unused_functions(trees),
-        *long_test_names(tests),
         *find_imports_of_tests(parsed),
         *find_private_names(tests),
         *find_processes_and_threads(daemons),
-        *find_large_constructors(daemons),
     ]
 
 

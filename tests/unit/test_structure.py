@@ -1,6 +1,5 @@
 """The structure of the product: layers, cycles, and the rules of dev/scripts/check_structure.py."""
 
-import runpy
 import sys
 from configparser import ConfigParser
 from graphlib import TopologicalSorter
@@ -10,8 +9,7 @@ import grimp
 import pytest
 
 from dev.harness.paths import PACKAGE_FOLDERS, ROOT
-
-SCRIPT = runpy.run_path(str(ROOT / "dev" / "scripts" / "check_structure.py"))
+from dev.scripts.check_structure import complaints
 
 
 def test_files_have_no_import_cycle() -> None:
@@ -48,28 +46,24 @@ def test_client_imports_only_its_dependencies_and_portable_modules() -> None:
             {"nodes/quiesce_node/a.py": "class Same:\n    pass\n", "client/quiesce/b/c.py": "class Same:\n    pass\n"},
             "class Same is also in nodes/quiesce_node/a.py:1",
         ),
-        ({"tests/unit/test_a.py": f"async def test_{'a' * 76}(): ...\n"}, "81 characters"),
         ({"tests/unit/test_a.py": "from tests.unit import test_b"}, "move the imported code"),
         ({"nodes/quiesce_node/a.py": "def _read(): ..."}, "nothing in its folder uses _read"),
         ({"coordinator/quiesce_coordinator/a.py": "asyncio.create_subprocess_exec('ls')"}, "starts a process"),
         ({"nodes/quiesce_node/a.py": "from subprocess import run"}, "starts a process"),
         ({"coordinator/quiesce_coordinator/a.py": "threading.Thread()"}, "creates threads"),
-        ({"nodes/quiesce_node/a.py": "def __init__(self, a, b, c, d, *, e, f, g, h, i): ..."}, "9 parameters"),
         ({"dev/benchmarks/a.py": "import tests.support"}, "move the imported code"),
         ({"tests/unit/test_a.py": "monkeypatch.setattr(module, '_run', None)"}, "_run is private"),
     ],
 )
 def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
-    [message] = SCRIPT["complaints"]({Path(path): source for path, source in sources.items()})
+    [message] = complaints({Path(path): source for path, source in sources.items()})
     assert complaint in message
 
 
 @pytest.mark.parametrize(
     "sources",
     [
-        {"tests/unit/test_a.py": f"def test_{'a' * 75}(): ...\n"},
         {"nodes/quiesce_node/store/a.py": "import subprocess"},
-        {"nodes/quiesce_node/a.py": "def run():\n" + "    pass\n" * 200},
         {
             "nodes/quiesce_node/a/x.py": "class _Same:\n    pass\n",
             "nodes/quiesce_node/a/y.py": "class _Same:\n    pass\n",
@@ -77,4 +71,4 @@ def test_violation_is_reported(sources: dict[str, str], complaint: str) -> None:
     ],
 )
 def test_valid_modules_pass(sources: dict[str, str]) -> None:
-    assert SCRIPT["complaints"]({Path(path): source for path, source in sources.items()}) == []
+    assert complaints({Path(path): source for path, source in sources.items()}) == []

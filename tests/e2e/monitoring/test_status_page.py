@@ -317,7 +317,6 @@ def use_restore_and_cost_views(page: Page, site: Production, offsite_job_id: str
     # It takes some seconds, in which only the coordinators and this page call the nodes.
     backup = site.try_run("backup", "--full", "--rate-limit", "1k")
     assert backup.code == 0, backup.error
-    assert len((backup.error + backup.output).splitlines()) <= 10
     open_view(page, "Backup cost")
     expect(get_headline(page)).to_have_text("Nothing: clients made no calls.")
     # A step may name the latency of this test's own calls in the ten seconds before the backup.

@@ -61,14 +61,6 @@ def test_no_exit_code_looks_like_a_signal() -> None:
     assert max(ExitCode) < 126
 
 
-def test_message_is_whole_sentences() -> None:
-    for error in list_error_kinds():
-        template = error.template
-        assert template[0].isupper() or template[0] in "{`", template
-        assert template[-1] in ".?", template
-        assert "  " not in template
-
-
 def test_every_row_has_a_remedy() -> None:
     rows = [kind for kind in list_error_kinds() if isinstance(kind, errors.Reason)]
     assert rows

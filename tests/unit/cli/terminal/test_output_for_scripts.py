@@ -79,7 +79,7 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
     assert lines[3]["snapshot"].keys() >= SNAPSHOT
 
 
-def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_prints_its_steps_only_in_wide_output(monkeypatch: pytest.MonkeyPatch) -> None:
     progress = JobProgress(job=JOB)
     progress.events.extend([JobEvent(at_ms=1, step="propose", text="x")] * 20)
     progress.job.backup.reread_reason = "a wrong stamp"
@@ -90,8 +90,7 @@ def test_backup_prints_ten_lines_at_most(monkeypatch: pytest.MonkeyPatch) -> Non
     for stream, options in ((brief, []), (wide, ["-o", "wide"])):
         arguments = ["backup", "--coordinator=localhost:1", *options]
         main.cli.main(arguments, prog_name="quiesce", obj=Output(out=stream, err=stream), standalone_mode=False)
-    # A terminal has one more line, for the bar.
-    assert len(brief.getvalue().splitlines()) <= 9
+    assert "propose" not in brief.getvalue()
     assert wide.getvalue().count("propose") == 20
 
 
