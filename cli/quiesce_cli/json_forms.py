@@ -1,4 +1,7 @@
-"""The JSON form of results, for the commands and the status page. It is derived, so a new field needs no code here."""
+"""The JSON form of results, for the commands and the status page. It is derived, so a new field needs no code here.
+
+Unlike the models of the client library, it keeps the names and units of the protocol, such as `started_ms`.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +15,12 @@ from google.protobuf.message import Message
 from quiesce.errors import QuiesceError
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition, format_statement_id
-from quiesce.rpc.fields import TIMESTAMP_FIELDS, get_enum_word
+from quiesce.rpc.fields import FieldKind, classify_field, get_enum_word
 from quiesce.text import format_rfc3339
 from quiesce.v1 import change_pb2, record_pb2
 
 
-def to_json(result: object) -> Any:
+def to_json_form(result: object) -> Any:
     """Return a result as plain values. It may consist of messages, dataclasses, structs, dicts and lists.
 
     A message has all its fields, with their names in the protocol. Unlike in protobuf's own JSON, numbers stay numbers,
@@ -57,16 +60,17 @@ def _convert_message(message: Message) -> dict[str, object]:
             json_form[field.name] = [_convert_field(field, item) for item in value]
         else:
             json_form[field.name] = _convert_field(field, value)
-        if field.name in TIMESTAMP_FIELDS:
+        if classify_field(field) is FieldKind.TIME:
             json_form.setdefault(field.name.removesuffix("_ms"), format_rfc3339(value))
     return json_form
 
 
 def _convert_field(field: Any, value: Any) -> object:
-    if field.enum_type is not None:
+    kind = classify_field(field)
+    if kind is FieldKind.ENUM:
         return get_enum_word(field.enum_type, value)
-    # The protocol uses this type for the ids of statements. JavaScript and jq would round them as numbers.
-    if field.type == field.TYPE_FIXED64:
+    # JavaScript and jq would round these ids as numbers.
+    if kind is FieldKind.STATEMENT_ID:
         return format_statement_id(value) if value else None
     return value.hex() if isinstance(value, bytes) else value
 

@@ -12,8 +12,8 @@ from dev.benchmarks.measure import Findings, Plan, ProgramMissing, fresh_directo
 from dev.harness.cluster import Cluster
 from dev.harness.orientdb.engine import OrientDbEngine
 from dev.harness.orientdb.jars import EngineUnavailable, fetch_jars
+from dev.harness.paths import ROOT
 
-ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_S = 1_200
 
 

@@ -14,8 +14,9 @@ from dev.benchmarks.drain_plot import draw_drain
 from dev.benchmarks.plot import draw_goals
 from dev.benchmarks.report import format_table
 from dev.benchmarks.summary import NAMES, Result, Results, render_summary
+from dev.harness.paths import ROOT
 
-FOLDER = Path(__file__).resolve().parents[2] / "docs" / "benchmarks"
+FOLDER = ROOT / "docs" / "benchmarks"
 PAGE_NAME = "results.md"
 PLOT_NAME = "goals.svg"
 DRAIN_PLOT_NAME = "drain.svg"

@@ -12,10 +12,10 @@ from pathlib import Path
 
 from dev.benchmarks import records as sample
 from dev.harness.cluster import Cluster
+from dev.harness.paths import ROOT
 from quiesce import records
 from quiesce.limits import MEBIBYTE
 
-ROOT = Path(__file__).resolve().parents[2]
 RECORDS = 1_000_000
 ROUNDS = 3
 MAX_RATIO, MAX_PEAK_MIB = 3, 450

@@ -24,6 +24,7 @@ from dev.demo.rotation import report_rotation, sample_counters
 from dev.demo.running import CommandFailed, UpResult, destroy_cluster, run, run_load, run_up
 from dev.demo.schedule import create_schedule, report_scheduled_backup
 from dev.harness.cluster import free_port_range
+from dev.harness.paths import ROOT
 from dev.harness.waiting import until
 from quiesce import AsyncClient, Document
 from quiesce.client import Coordinator
@@ -32,7 +33,6 @@ from quiesce.records import decode_document
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_duration
 
-ROOT = Path(__file__).resolve().parents[2]
 WORLD = ROOT / "examples" / "world-3.2.49.json.gz"
 JOURNAL = Path("journal")
 NODES = 3

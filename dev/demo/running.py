@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
 from quiesce.contexts import read_contexts
 
 QUIESCE = (sys.executable, "-m", "quiesce_cli")
@@ -98,7 +99,7 @@ def run_load(cluster: UpResult, journal: Path, seed: int) -> Iterator[float]:
         sys.executable, "-m", "dev.demo.load", "--cluster", cluster.addresses, "--database", "world",
         "--journal", str(journal.resolve()), "--seed", str(seed),
     ]  # fmt: skip
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=Path(__file__).parents[2])
+    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True, cwd=ROOT)
     try:
         assert process.stdout is not None
         line = process.stdout.readline()

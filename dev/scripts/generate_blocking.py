@@ -19,7 +19,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+from dev.harness.paths import ROOT
+
 CLIENT = ROOT / "client" / "quiesce" / "client"
 PACKAGE = CLIENT / "blocking"
 # The classes of each written module.

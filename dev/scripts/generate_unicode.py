@@ -7,10 +7,11 @@ import sys
 import textwrap
 import unicodedata
 from collections.abc import Callable, Iterable
-from pathlib import Path
+
+from dev.harness.paths import ROOT
 
 VERSION = "14.0.0"
-TARGET = Path(__file__).resolve().parents[2] / "client" / "quiesce" / "unicode_tables.py"
+TARGET = ROOT / "client" / "quiesce" / "unicode_tables.py"
 CHARACTERS = [chr(code) for code in range(sys.maxunicode + 1)]
 HEAD = f'''"""The tables of Unicode {VERSION}. Written by dev/scripts/generate_unicode.py. Never change them.
 

@@ -116,6 +116,11 @@ def describe_command(context: click.Context, level: int = 1) -> Iterator[str]:
 
 
 def render_commands() -> str:
+    """Return the reference of the commands.
+
+    sphinx-click 6.2 does not fit: it reads help texts as reStructuredText, repeats the shared options for each command,
+    and shows `--wait <wait_ms>` in place of `--wait DURATION`. It also leaves no page to read in the repository.
+    """
     context = click.Context(cli, info_name="quiesce", **cli.context_settings)
     context.meta[HELP_ALL_KEY] = True
     return join_blocks(COMMANDS_PAGE, *describe_command(context))

@@ -10,7 +10,7 @@ import msgspec
 
 from quiesce.errors import QuiesceError
 from quiesce.v1.orientdb_pb2 import ExportResponse, FileNotice, FileProgress, ImportResponse
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.data.export import export_with_defaults
 from quiesce_cli.terminal.commands.data.import_ import import_in_process, import_options_from_message
 from quiesce_cli.terminal.output import JsonProgress, Output, ProgressDisplay
@@ -54,12 +54,12 @@ class _ResponseOutput(Output):
 
     def print_message(self, text: str, **details: object) -> None:
         self._parent.report(
-            self._response_type(message=FileNotice(text=text, facts=msgspec.json.encode(to_json(details))))
+            self._response_type(message=FileNotice(text=text, facts=msgspec.json.encode(to_json_form(details))))
         )
 
     def print_result(self, result: object, text: str, /, **extra: object) -> None:  # noqa: ARG002
         # The result lists the records that an import has skipped, so it may not fit into one message.
-        report = msgspec.json.encode(to_json(result) | extra)
+        report = msgspec.json.encode(to_json_form(result) | extra)
         for offset in range(0, len(report), CHUNK_BYTES):
             self._parent.report(self._response_type(report=report[offset : offset + CHUNK_BYTES]))
 

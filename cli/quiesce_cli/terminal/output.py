@@ -130,7 +130,7 @@ class Output:
     def print_result(self, result: object, text: str, /, **extra: object) -> None:
         """Print the result of a command: `text` for people, or `result` with the `extra` fields as JSON or YAML.
 
-        `result` is a message of the protocol, a dataclass or a dict. They may contain each other: see `to_json`.
+        `result` is a message of the protocol, a dataclass or a dict. They may contain each other: see `to_json_form`.
         """
         self.print_item("result", _convert_to_json(result) | extra | self._target if self.structured else {}, text)
 
@@ -392,9 +392,9 @@ def _convert_to_json(result: object) -> dict[str, Any]:
     if isinstance(result, dict):
         return result
     # Imported here, because it imports protobuf, and `quiesce --help` must be quick.
-    from quiesce_cli.json_forms import to_json
+    from quiesce_cli.json_forms import to_json_form
 
-    json_form: dict[str, Any] = to_json(result)
+    json_form: dict[str, Any] = to_json_form(result)
     return json_form
 
 

@@ -21,7 +21,7 @@ from quiesce.v1.health_pb2 import ArchivePeriod, ArchiveStatus, HealthReport
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
 from quiesce.v1.snapshot_pb2 import RepositoryStatus, SnapshotSummary
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.web.headlines import (
     CALENDAR_DAYS,
     build_calendar,
@@ -103,7 +103,7 @@ class SnapshotInventory:
     def describe_snapshot(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
         repository, copies = self._choose_repository(snapshot.id), self.list_intact_copies(snapshot.id)
-        return {**to_json(snapshot), "repository": repository, "copies": copies}
+        return {**to_json_form(snapshot), "repository": repository, "copies": copies}
 
     def describe_repository(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
         """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
@@ -124,7 +124,7 @@ class SnapshotInventory:
             "address": status.address_with_profile,
             "readable": name in self.snapshots,
             "stored_bytes": status.stored_bytes if status.HasField("stored_bytes") else None,
-            **(to_json(status.actual) if status.HasField("actual") else {}),
+            **(to_json_form(status.actual) if status.HasField("actual") else {}),
             "snapshots": len(stored),
             "newest_ms": stored[0].log_position.time_ms if stored else 0,
             "policies": [policy.spec.name for policy in policies if _list_repository_names(policy)[0] == name],
@@ -180,7 +180,7 @@ class BackupReader:
 
         return {
             "answer": build_restore_headline(snapshots, inventory.repository_errors, window, report),
-            "archive": to_json(report.archive) | {"restore_command": end_command} if report else None,
+            "archive": to_json_form(report.archive) | {"restore_command": end_command} if report else None,
             "newest": newest and newest.id,
             "restore_commands": {snapshot.id: inventory.format_restore_command(snapshot) for snapshot in offered},
             "list_commands": [

@@ -12,7 +12,7 @@ from quiesce.errors import InvalidRequest, RepositoryMissing, suppress_errors
 from quiesce.records.changes import format_statement_id
 from quiesce.rpc.conversion import to_datetime
 from quiesce.v1.history_pb2 import GetHistoryResponse, StatementSummary
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.web.headlines import Headline, Urgency
 
 
@@ -45,7 +45,7 @@ def _describe_history(history: GetHistoryResponse, repository: str) -> dict[str,
     if history.statements:
         parts = ("The newest statement in this list is from ", history.statements[0].first_ms, ".")
     statements = [
-        to_json(statement) | {"command": _format_undo(statement, repository)} for statement in history.statements
+        to_json_form(statement) | {"command": _format_undo(statement, repository)} for statement in history.statements
     ]
     notes = tuple((warning,) for warning in history.warnings)
     answer = Headline(Urgency.WARN if notes else Urgency.NOTE, parts, notes)

@@ -47,7 +47,7 @@ from quiesce.sql.expressions.conversion import (
 from quiesce.sql.rows import RecordRow, SqlRow
 from quiesce.sql.times import attach_time_zone
 from quiesce_cli.web.requests import encode_json
-from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
 
 # Without leading zeros: as a link, a text such as `#007:01` would lose them.
 _RID = re.compile(r"#(?:0|[1-9][0-9]{0,4}):(?:0|[1-9][0-9]{0,18})")
@@ -159,7 +159,7 @@ class SubmittedDocument:
         self.class_name = named.get("@class")
         if not isinstance(self.class_name, str | None):
             raise InvalidDocument(where="the request", detail="@class is not a text")
-        text = to_json(JsonPairs((name, _replace_records_with_rids(value)) for name, value in fields)).encode()
+        text = format_json(JsonPairs((name, _replace_records_with_rids(value)) for name, value in fields)).encode()
         self.document = convert_rid_strings(decode_submitted_document(text))
         self._submitted_json = decode_submitted_json(text, Any)
 

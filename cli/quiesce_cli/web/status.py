@@ -29,6 +29,7 @@ from quiesce.client.coordinator.snapshot_records import AsyncServedDatabase, Asy
 from quiesce.errors import ErrorKind, InvalidDocument, InvalidRequest, NotAllowed, QuiesceError, is_error
 from quiesce.limits import STATUS_REQUEST_S, STATUS_ROWS, STATUS_VERTICES
 from quiesce.records.schema import Schema
+from quiesce.records.types import EDGE_FIELD_PREFIXES
 from quiesce.sql.rows import RecordRow
 from quiesce.v1.database_pb2 import Database
 from quiesce.v1.health_pb2 import HealthReport
@@ -325,9 +326,6 @@ def parse_login_body(body: bytes) -> tuple[str, str]:
         raise InvalidRequest(detail="a log-in needs `user` and `password`") from None
 
 
-_EDGE_PREFIXES = ("out_", "in_")
-
-
 async def list_databases(request: WebRequest) -> dict[str, Any]:
     """Return the names of the databases."""
     return {"databases": [database.name for database in await request.session.client.raw.list_databases()]}
@@ -369,7 +367,9 @@ async def _read_statement_text(request: WebRequest) -> str:
 def _vertex_to_json(row: RecordRow) -> dict[str, Any]:
     fields = graph_element_to_json(row)
     links = {
-        name: value for name, value in fields.items() if name.startswith(_EDGE_PREFIXES) and isinstance(value, list)
+        name: value
+        for name, value in fields.items()
+        if name.startswith(EDGE_FIELD_PREFIXES) and isinstance(value, list)
     }
     return {name: value for name, value in fields.items() if name not in links} | {
         "@edges": {name: len(value) for name, value in links.items() if value}

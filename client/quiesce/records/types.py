@@ -24,6 +24,8 @@ MAX_POSITION = (1 << 63) - 1
 MAX_CHOSEN_POSITION = (1 << 62) - 1
 # OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
 FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
+# A vertex lists its edges in fields whose names begin with these prefixes, such as `out_Knows`.
+EDGE_FIELD_PREFIXES = ("out_", "in_")
 
 # Negative numbers are allowed: OrientDB writes `#-1:-1` for a link without a target.
 _RID_PATTERN = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")

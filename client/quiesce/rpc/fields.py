@@ -71,10 +71,12 @@ def list_model_fields(message_descriptor: Any) -> Iterator[ModelField]:
             yield from (inner._replace(parent=field.name) for inner in list_model_fields(field.message_type))
         else:
             name = _RENAMED_FIELDS.get(path) or re.sub(r"_[mu]s$", "", field.name)
-            yield ModelField(name, _classify_field(field), field)
+            yield ModelField(name, classify_field(field), field)
 
 
-def _classify_field(field: Any) -> FieldKind:
+@functools.cache
+def classify_field(field: Any) -> FieldKind:
+    """Return the meaning of a field, given its descriptor."""
     if field.message_type is not None:
         if field.message_type.GetOptions().map_entry:
             return FieldKind.MAP

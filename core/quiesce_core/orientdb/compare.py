@@ -20,7 +20,7 @@ from quiesce_core.orientdb.record_text import ExportedRecord
 from quiesce_core.orientdb.survey import survey_export
 from quiesce_core.records.differences import Difference, diff_documents, diff_schemas, pair_records
 from quiesce_core.records.links import collect_property_types
-from quiesce_core.records.lossless_json import to_json
+from quiesce_core.records.lossless_json import format_json
 
 MAX_LISTED = 100
 _DOCUMENT = RecordKind.RECORD_KIND_DOCUMENT
@@ -76,7 +76,7 @@ def _describe_record_kind(record: ExportedRecord) -> str:
 
 
 def _describe_blob_content(record: ExportedRecord) -> str:
-    return to_json(record.body.decode()) if record.flat else f"{len(record.body)} bytes"
+    return format_json(record.body.decode()) if record.flat else f"{len(record.body)} bytes"
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from typing import Any
 from quiesce.v1.record_pb2 import RecordKind
 from quiesce_core._native import maybe_dated
 from quiesce_core.orientdb.record_text import ExportedRecord
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 
 # The last exporter version that wrote dates without a type.
 LAST_UNTYPED_DATES_VERSION = 5
@@ -78,7 +78,7 @@ class DateConverter:
     def _convert_record_dates(self, record: ExportedRecord) -> ExportedRecord:
         body = parse_json(record.body)
         fields = self._convert_document_dates(body, f"{record.rid} ")
-        return record if fields == body else record._replace(body=to_json(fields).encode("ascii"))
+        return record if fields == body else record._replace(body=format_json(fields).encode("ascii"))
 
     def _convert_document_dates(self, fields: JsonPairs, path: str) -> JsonPairs:
         values_by_name: dict[str, Any] = dict(fields)

@@ -30,7 +30,7 @@ from quiesce_core.orientdb.json_text import (
 from quiesce_core.orientdb.options import BUILTIN_CLUSTER_IDS, EngineVersion, ExportOptions
 from quiesce_core.orientdb.sections import ExportedIndex, index_to_json, parse_indexes
 from quiesce_core.records.links import LinkWalker, collect_property_types
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, quote_json_string, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json, quote_json_string
 
 _RID = re.compile(r"#([0-9]{1,100}):([0-9]+)")
 
@@ -73,15 +73,15 @@ class ClusterIdMapper:
         """Return a document's body with the cluster ids of the file in its links."""
         if self._candidate is None or not self._candidate.search(body):
             return body
-        return to_json(self._walker.visit_document_links(parse_json(body), lambda _, text: self.map_rid(text))).encode(
-            "ascii"
-        )
+        return format_json(
+            self._walker.visit_document_links(parse_json(body), lambda _, text: self.map_rid(text))
+        ).encode("ascii")
 
     def remap_all_rids(self, section_json: bytes) -> bytes:
         """Return the JSON of a section with the cluster ids of the file in every text that looks like a record id."""
         if self._candidate is None or not self._candidate.search(section_json):
             return section_json
-        return to_json(_map_json_strings(parse_json(section_json), self.map_rid)).encode("ascii")
+        return format_json(_map_json_strings(parse_json(section_json), self.map_rid)).encode("ascii")
 
 
 def _map_json_strings(value: Any, transform: Callable[[str], str]) -> Any:

@@ -19,7 +19,7 @@ from typing import Any
 
 import msgspec
 
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, escape_character, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, escape_character, format_json, parse_json
 
 _NOT_ASCII = re.compile(r"[^ -~]")
 # Any escape in JSON text. It must match all escapes, to tell `\\u0022` (a backslash and five characters) from `\u0022`.
@@ -87,7 +87,7 @@ def unmask_unsafe_byte_fields(body: bytes) -> bytes:
 
 
 def _rewrite_body_field_types(body: bytes, rewrite_entry: _TypeEntryRewriter) -> bytes:
-    return to_json(_rewrite_field_types(parse_json(body), rewrite_entry)).encode("ascii")
+    return format_json(_rewrite_field_types(parse_json(body), rewrite_entry)).encode("ascii")
 
 
 def _rewrite_field_types(value: Any, rewrite_entry: _TypeEntryRewriter) -> Any:

@@ -20,7 +20,7 @@ from quiesce_core._native import KnownRecords, maybe_untyped_links
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
 from quiesce_core.records.links import LinkChecker
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 
 # The first exporter version (of 2.0) that writes the type of links, and of lists and sets of links.
 FIRST_TYPED_LINKS_VERSION = 9
@@ -74,7 +74,7 @@ class LinkTypeAnnotator:
         """Return a document with the types of its links."""
         fields = parse_json(record.body)
         annotated = self.add_document_link_types(fields)
-        return record if annotated == fields else record._replace(body=to_json(annotated).encode("ascii"))
+        return record if annotated == fields else record._replace(body=format_json(annotated).encode("ascii"))
 
     def add_document_link_types(self, fields: JsonPairs, class_name: str = "") -> JsonPairs:
         """Return the fields of a document, with types for its links. `class_name` is used if `@class` is missing."""

@@ -18,10 +18,10 @@ from quiesce_core.orientdb.record_ids import TemporaryRidAllocator, format_rid
 from quiesce_core.records.lossless_json import (
     JsonNumber,
     JsonPairs,
+    format_json,
     merge_field_types,
     merge_repeated_field_types,
     parse_json,
-    to_json,
 )
 
 MAX_VERSION = (1 << 31) - 1
@@ -171,7 +171,7 @@ def _build_document_body(fields: JsonPairs, values_by_name: dict[str, Any]) -> b
     body += [(key, item) for key, item in values_by_name.items() if key not in reserved_keys]
     if types:
         body.append(("@fieldTypes", merge_field_types(types)))
-    return to_json(merge_repeated_field_types(body)).encode("ascii")
+    return format_json(merge_repeated_field_types(body)).encode("ascii")
 
 
 def _parse_rid(rid: Any) -> tuple[int, int]:

@@ -14,9 +14,9 @@ from typing import Any, TypeVar
 import msgspec
 
 from quiesce.records.schema import Schema
-from quiesce.records.types import MAX_CLUSTER_ID
+from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID
 from quiesce.v1.database_pb2 import ClassDefinition, IndexDefinition, IndexField, PropertyDefinition, RecordCluster
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 
 T = TypeVar("T")
 
@@ -104,7 +104,7 @@ def parse_info(text: bytes) -> ExportInfo:
     info.engine_records |= {(int(match[1]), int(match[2])) for match in matches if match}
     quiesce_info = fields.get("quiesce")
     if isinstance(quiesce_info, JsonPairs):
-        info.quiesce_json = to_json(quiesce_info).encode()
+        info.quiesce_json = format_json(quiesce_info).encode()
         fillers = dict(quiesce_info).get("fillers")
         if isinstance(fillers, list):
             info.fillers = frozenset(
@@ -138,7 +138,7 @@ def parse_schema(text: bytes) -> tuple[list[ClassDefinition], bytes]:
     classes = section.pop("classes", [])
     definitions = [
         _to_class_definition(parsed_class)
-        for parsed_class in _decode_with_coercion(to_json(classes).encode(), list[_ClassJson])
+        for parsed_class in _decode_with_coercion(format_json(classes).encode(), list[_ClassJson])
     ]
     unknown = JsonPairs()
     for class_json in classes:
@@ -147,7 +147,7 @@ def parse_schema(text: bytes) -> tuple[list[ClassDefinition], bytes]:
         for prop in values_by_name.get("properties", []):
             unknown += _collect_unknown_keys(f"{values_by_name['name']}.{dict(prop)['name']}", prop, _PROPERTY_KEYS)
     extra = JsonPairs([("section", JsonPairs(section.items())), ("unknown", unknown)])
-    return _validate_and_sort_classes(definitions), to_json(extra).encode()
+    return _validate_and_sort_classes(definitions), format_json(extra).encode()
 
 
 def _collect_unknown_keys(schema_path: str, fields: JsonPairs, known_keys: frozenset[str]) -> JsonPairs:
@@ -457,7 +457,7 @@ def _index_field_to_json(index: IndexDefinition, field: IndexField, schema: Sche
                 stream["mapIndexBy"] = "VALUE"
             case "LINKBAG":
                 kind = _RID_BAG_INDEX
-            case "" if field.key_type == "LINK" and field.name.startswith(("out_", "in_")):
+            case "" if field.key_type == "LINK" and field.name.startswith(EDGE_FIELD_PREFIXES):
                 kind = _RID_BAG_INDEX
             case _:
                 kind = _LIST_INDEX

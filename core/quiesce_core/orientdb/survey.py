@@ -37,7 +37,7 @@ from quiesce_core.orientdb.sections import (
     parse_info,
     parse_schema,
 )
-from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +268,7 @@ def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> 
 
 def _normalize_json(text: bytes) -> bytes:
     try:
-        return compact_json(to_json(parse_json(text)).encode())
+        return compact_json(format_json(parse_json(text)).encode())
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise SectionParseError(str(error)) from error
 
@@ -339,7 +339,7 @@ def _restore_preserved_sections(survey: ExportSurvey) -> None:
         return
     survey.preserved.pop("info", None)
     for name, value in sections:
-        survey.preserved[name] = to_json(value).encode()
+        survey.preserved[name] = format_json(value).encode()
 
 
 def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:

@@ -12,7 +12,7 @@ from google.protobuf.json_format import MessageToDict
 from quiesce.records.shapes import parse_field_types
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition
-from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
 
 AnyRecord = TypeVar("AnyRecord")
 
@@ -157,7 +157,7 @@ class _TypedValue:
     def __str__(self) -> str:
         text = self.value
         if isinstance(text, dict):
-            text = "{" + ",".join(f"{to_json(name)}:{item}" for name, item in text.items()) + "}"
+            text = "{" + ",".join(f"{format_json(name)}:{item}" for name, item in text.items()) + "}"
         elif isinstance(text, list | tuple):
             text = "[" + ",".join(map(str, text)) + "]"
         return f"{text} ({self.code})" if self.code else text
@@ -183,7 +183,7 @@ def _build_typed_tree(
     if isinstance(value, list):
         items = [_build_typed_tree(item, is_record=is_record, unordered=unordered) for item in value]
         return _TypedValue(tuple(sorted(items, key=repr)) if type_code in unordered else items, type_code)
-    return _TypedValue(str(to_json(value)), type_code)
+    return _TypedValue(str(format_json(value)), type_code)
 
 
 def _diff_typed_values(

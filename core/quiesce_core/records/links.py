@@ -14,7 +14,7 @@ from quiesce.records.schema import Schema
 from quiesce.records.shapes import Shape, parse_field_shape, parse_field_types
 from quiesce.v1.database_pb2 import ClassDefinition, Database
 from quiesce_core._native import remove_invalid_keys
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 
 MAX_LISTED = 1_000
 # The numbers are bounded, because `int` refuses very long ones.
@@ -188,7 +188,7 @@ class LinkChecker:
             # A restore drill also checks stored records, which may have invalid keys.
             stored_fields = parse_json(remove_invalid_keys(body))
             fields = self.walker.visit_document_links(stored_fields, partial(self._check_link, rid))
-            return to_json(fields).encode("ascii") if self.map_rid else body
+            return format_json(fields).encode("ascii") if self.map_rid else body
         return body
 
     def _remap_rid_match(self, match: re.Match[bytes]) -> bytes:

@@ -43,7 +43,7 @@ def parse_json(text: bytes) -> Any:
     return _LOSSLESS_DECODER.decode(text.decode())
 
 
-def to_json(value: Any) -> str:
+def format_json(value: Any) -> str:
     """Return the JSON text of a result of `parse_json`: compact and ASCII.
 
     In each object, @fieldTypes occurs once, as the last key. A JsonConstant becomes a string, because JSON does not
@@ -56,11 +56,13 @@ def to_json(value: Any) -> str:
     if isinstance(value, JsonPairs):
         return (
             "{"
-            + ",".join(f"{quote_json_string(key)}:{to_json(item)}" for key, item in merge_repeated_field_types(value))
+            + ",".join(
+                f"{quote_json_string(key)}:{format_json(item)}" for key, item in merge_repeated_field_types(value)
+            )
             + "}"
         )
     if isinstance(value, list):
-        return "[" + ",".join(map(to_json, value)) + "]"
+        return "[" + ",".join(map(format_json, value)) + "]"
     return _LITERALS[value]
 
 

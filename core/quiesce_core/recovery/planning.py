@@ -29,6 +29,7 @@ from typing import NamedTuple
 
 from quiesce.records import RID, RawRecord
 from quiesce.records.changes import format_statement_id
+from quiesce.records.types import EDGE_FIELD_PREFIXES
 from quiesce.v1.recovery_pb2 import (
     ON_CONFLICT_OVERWRITE,
     ON_CONFLICT_SKIP,
@@ -313,7 +314,9 @@ class _WritePlanner:
 
         # A field that holds edges now is never replaced.
         writers = reversal.field_writers
-        vertex = self._get_vertex(current.rid) if any(name.startswith(("out_", "in_")) for name in writers) else None
+        vertex = (
+            self._get_vertex(current.rid) if any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers) else None
+        )
         names = [name for name in writers if vertex is None or name not in vertex.bags]
         target = old if reversal.with_later_values is None else reversal.with_later_values
         # The archive may lack the latest writes, so the live values count, too.

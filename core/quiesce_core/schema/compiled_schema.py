@@ -14,7 +14,7 @@ from functools import cached_property
 from quiesce import reasons
 from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
 from quiesce.records.schema import Schema
-from quiesce.records.types import ENGINE_CLUSTERS
+from quiesce.records.types import EDGE_FIELD_PREFIXES, ENGINE_CLUSTERS
 from quiesce.unicode import to_lower_case
 from quiesce.v1.database_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition
 from quiesce_core.schema.bodies import FieldReader, make_field_reader
@@ -25,7 +25,6 @@ from quiesce_core.schema.write_budget import ClassPrices
 IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
 # The codes in `@fieldTypes` of the property types that can list edges.
 _LINK_TYPE_CODES = {"LINK": ord("x"), "LINKLIST": ord("z"), "LINKSET": ord("n"), "LINKBAG": ord("g")}
-_EDGE_FIELD_PREFIXES = ("out_", "in_")
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +194,7 @@ class CompiledSchema(Schema):
         link_types = {
             constraint.name: _LINK_TYPE_CODES[constraint.type]
             for constraint in constraints
-            if is_vertex and constraint.name.startswith(_EDGE_FIELD_PREFIXES) and constraint.type in _LINK_TYPE_CODES
+            if is_vertex and constraint.name.startswith(EDGE_FIELD_PREFIXES) and constraint.type in _LINK_TYPE_CODES
         }
         return ClassPlan(
             name=definition.name,
@@ -209,6 +208,6 @@ class CompiledSchema(Schema):
             is_vertex=is_vertex,
             vertex_fields=(f"out_{label}", f"in_{label}") if "e" in names else (),
             link_types=link_types,
-            checks_edge_fields=any(name.startswith(_EDGE_FIELD_PREFIXES) for name in field_positions),
+            checks_edge_fields=any(name.startswith(EDGE_FIELD_PREFIXES) for name in field_positions),
             field_positions=field_positions,
         )

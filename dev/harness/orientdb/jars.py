@@ -9,8 +9,10 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+from dev.harness.paths import ROOT
+
 HERE = Path(__file__).resolve().parent
-BUILD = HERE.parents[2] / "build" / "interop"
+BUILD = ROOT / "build" / "interop"
 # The newest whose artifacts on Maven Central are complete; another one by the environment variable ORIENTDB_VERSION.
 NEWEST = "3.2.49"
 FETCH_S = 600

@@ -26,7 +26,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.database_pb2 import ClassDefinition, SchemaChange
 from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_RUNNING, JOB_STATE_SUCCEEDED, Job
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from tests.support.e2e.backup import read_until
 from tests.support.e2e.people import DATABASE, make_database
 from tests.support.e2e.web import PASSWORD, log_in, open_browser, open_page, running_web
@@ -219,7 +219,7 @@ def test_step_without_measurable_progress_has_no_bar(cluster: Cluster, page: Pag
         # Such steps take milliseconds, so the page gets one in place of the real step.
         job.step = "publish"
         job.ClearField("progress")
-        page.route(f"**/status/job/{job.id}", lambda route: route.fulfill(json={"job": to_json(job)}))
+        page.route(f"**/status/job/{job.id}", lambda route: route.fulfill(json={"job": to_json_form(job)}))
         log_in(page)
         running = page.get_by_role("region", name="Running backup")
         expect(running).to_contain_text("Step publish: writing the manifest")

@@ -32,7 +32,7 @@ from quiesce.sql.writes import changes as sql_changes
 from quiesce.v1.record_pb2 import Operation
 from quiesce.v1.recovery_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
@@ -168,10 +168,10 @@ class InProcess:
                 report = site.undo([], user=user, since_ms=since_ms, until_ms=until_ms, flush=False, **options)
             else:
                 report = site.undo([statement.id for statement in command.statements], flush=False, **options)
-            result = {"recovery": {"report": to_json(report)}}
+            result = {"recovery": {"report": to_json_form(report)}}
         except QuiesceError as raised:
             error = raised
-        return Outcome.from_json(result, list(map(to_json, site.changes)), error)
+        return Outcome.from_json(result, list(map(to_json_form, site.changes)), error)
 
     def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
         site, start = self._site, self._site.position

@@ -29,7 +29,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_rfc3339, format_size
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.policy_pb2 import Policy
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.doctor.command import DoctorReport, config_option, format_findings, run_all_checks
 from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
 from quiesce_cli.terminal.output import Output, pass_output
@@ -174,7 +174,7 @@ def _iter_part_collectors(report: DoctorReport, logs: Sequence[Path]) -> Iterato
 def _format_response(response: object) -> str:
     if isinstance(response, QuiesceError):
         raise response
-    return _format_json(to_json(response))
+    return _format_json(to_json_form(response))
 
 
 def _format_json(value: Any) -> str:

@@ -11,7 +11,7 @@ import click
 from quiesce.records.recovery_target import format_point
 from quiesce.text import format_rfc3339, format_time
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget, ResolvedTarget
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.output import Output
 from quiesce_cli.terminal.source.files import is_snapshot_file
 from quiesce_core.base.paths import is_repository_name
@@ -100,7 +100,7 @@ class OpenedPoint:
         """Return what identifies the state, for programs. A Parquet export stores it: see docs/formats/parquet.md."""
         taken = format_rfc3339(self.snapshot.log_position.time_ms)
         identity = {"snapshot": self.name, "taken": taken, "cluster_id": self.snapshot.cluster_id}
-        return identity | ({"point": to_json(self.point)} if self.point else {})
+        return identity | ({"point": to_json_form(self.point)} if self.point else {})
 
 
 def print_point(output: Output, point: ResolvedTarget | None) -> None:

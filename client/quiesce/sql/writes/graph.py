@@ -14,7 +14,7 @@ from quiesce import reasons
 from quiesce.records import RID, Document, LinkBag, LinkList, LinkSet, encode_document
 from quiesce.records.schema import Schema
 from quiesce.records.temporary_ids import is_allocated_id
-from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.records.types import EDGE_FIELD_PREFIXES, MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.graph import find_edge_fields
 from quiesce.sql.record_writes import RecordWrite
@@ -31,7 +31,6 @@ from quiesce.sql.syntax import (
 )
 
 DIRECTIONS = ("out", "in")
-EDGE_FIELD_PREFIXES = ("out_", "in_")
 
 
 def is_vertex(rid: RID, schema: Schema) -> bool:

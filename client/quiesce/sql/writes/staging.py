@@ -21,12 +21,12 @@ from quiesce import indexing, reasons
 from quiesce.errors import BatchTooLarge, InvalidDocument, InvalidRequest, UnknownRecord
 from quiesce.limits import BATCH_BYTES
 from quiesce.records import RID, Document, LinkBag, RawRecord, RecordKind, encode_document
+from quiesce.records.types import EDGE_FIELD_PREFIXES
 from quiesce.sql.database_access import DatabaseView
 from quiesce.sql.expressions.graph import can_hold_edges
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.writes.graph import (
     DIRECTIONS,
-    EDGE_FIELD_PREFIXES,
     get_ends,
     is_edge,
     is_vertex,

@@ -38,7 +38,7 @@ from quiesce_core.orientdb.sections import ExportedIndex, can_regenerate_index_j
 from quiesce_core.orientdb.survey import ExportSurvey
 from quiesce_core.records.links import LinkChecker, LinkWalker, collect_property_types
 from quiesce_core.records.loader import RecordTuple
-from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonNumber, JsonPairs, format_json, parse_json
 from quiesce_core.schema.changes import build_new_database, change_schema, check_definition_size
 
 # A section that Quiesce only stores is sent in one message.
@@ -134,7 +134,7 @@ class ImportPlan:
         document: dict[str, Any] = dict(parse_json(index.raw))
         if "clustersToIndex" in document:
             document["clustersToIndex"] = [new_names.get(name, name) for name in document["clustersToIndex"]]
-        return to_json(JsonPairs(document.items())).encode()
+        return format_json(JsonPairs(document.items())).encode()
 
     def _remap_section_ids(self, section: str, text: bytes) -> bytes:
         """Return a preserved section with its record ids and cluster ids as they are after the import."""
@@ -146,7 +146,7 @@ class ImportPlan:
             content = [_remap_manual_index_links(index, converter) for index in content]
         elif section == "schema":
             content = _remap_blob_clusters(content, self.rid_map.map_cluster_id)
-        return to_json(content).encode()
+        return format_json(content).encode()
 
     def check_definitions(self, database_name: str) -> None:
         """Check that a cluster would create the database.

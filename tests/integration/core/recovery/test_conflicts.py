@@ -14,7 +14,7 @@ from quiesce.records import RID, LinkBag, create, update
 from quiesce.records.changes import format_statement_id
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import PartReport, Recovery
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.backups.recover import describe_result
 from quiesce_cli.terminal.part_recovery import format_planned_record
 from quiesce_core.recovery import checks, undo_selection, worksheet, writer
@@ -74,7 +74,7 @@ def test_a_conflict_fails_the_undo_or_is_listed(
     result = Job(recovery=Recovery(report=site.undo(statement_id, rule), request=site.last_request))
     assert list_skipped(result.recovery.report.part) == skipped
     assert f"skip       {skipped[0]} " in describe_result(result)
-    assert to_json(result.recovery.report.part)["skipped_records"][0]["id"] == str(skipped[0])
+    assert to_json_form(result.recovery.report.part)["skipped_records"][0]["id"] == str(skipped[0])
     assert (site.get(skipped), site.read(ADA)["age"], site.find_problems()) == ([], 30, set())
     assert site.read_all().keys() >= live.keys()
 

@@ -16,7 +16,7 @@ from quiesce.v1.database_pb2 import DropDatabaseRequest
 from quiesce.v1.history_pb2 import GetHistoryRequest, RecordVersion
 from quiesce.v1.job_pb2 import Job
 from quiesce.v1.recovery_pb2 import RECORD_ACTION_WRITTEN_SINCE, RecoverRequest, Recovery
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.commands.backups.recover import describe_plan
 from quiesce_cli.terminal.main import run
 from quiesce_core.recovery import undo, worksheet
@@ -323,7 +323,7 @@ def test_the_commands_show_the_history_and_the_plan(site: ArchivedSite, capsys: 
     plan = Job(recovery=Recovery(report=site.undo(wrong, dry_run=True), request=site.last_request))
     assert "changes 3 records (3 reverted).\n" in describe_plan(plan)
     assert "Records written later: 1 of these, and 0 elsewhere." in describe_plan(plan)
-    assert to_json(plan.recovery.request.undo.resolved)["total"]["id"] == format_statement_id(wrong)
+    assert to_json_form(plan.recovery.request.undo.resolved)["total"]["id"] == format_statement_id(wrong)
     history = ["history", "--database", NAME, "--repository", site.repository.location]
     for options in ([], ["--record", "6:0"]):
         assert run([*history, *options, "--output", "json"]) == run([*history, *options]) == 0

@@ -16,7 +16,7 @@ from quiesce.v1.audit_pb2 import AuditEntry
 from quiesce.v1.history_pb2 import StatementSummary
 from quiesce.v1.job_pb2 import Job, JobEvent, JobState
 from quiesce.v1.node_pb2 import AcquireLeaseRequest, RestoreProgress, RestoreStep
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.formatting import show_restore_progress
 from quiesce_cli.terminal.output import Output, StagedProgress
 
@@ -43,24 +43,24 @@ def test_every_field_in_milliseconds_is_known_as_a_time_or_a_duration() -> None:
 
 def test_a_time_has_both_forms_and_a_duration_has_one() -> None:
     events = [JobEvent(at_ms=1_797_618_600_125, step="drain", text="x")]
-    facts = to_json(Job(id="j", state=JobState.JOB_STATE_RUNNING, started_ms=1_797_618_600_125, events=events))
+    facts = to_json_form(Job(id="j", state=JobState.JOB_STATE_RUNNING, started_ms=1_797_618_600_125, events=events))
     assert (facts["started_ms"], facts["started"]) == (1_797_618_600_125, "2026-12-18T18:30:00.125Z")
     assert (facts["ended_ms"], facts["ended"]) == (0, None)
     assert facts["events"][0]["at"] == "2026-12-18T18:30:00.125Z"
-    assert "ttl" not in to_json(AcquireLeaseRequest(ttl_ms=60_000))
+    assert "ttl" not in to_json_form(AcquireLeaseRequest(ttl_ms=60_000))
 
 
 def test_values_have_the_form_that_options_accept() -> None:
-    statement = to_json(StatementSummary(id=2**64 - 1, first={"index": 7, "number": 2}, first_ms=1, created=2**40))
+    statement = to_json_form(StatementSummary(id=2**64 - 1, first={"index": 7, "number": 2}, first_ms=1, created=2**40))
     assert (statement["id"], statement["first"]) == (format_statement_id(2**64 - 1), "7.2")
     assert (statement["last"], statement["created"]) == (None, 2**40)
-    assert to_json(User(roles=["ROLE_READER"]))["roles"] == ["reader"]
-    [entry] = to_json([AuditEntry(previous_hash=b"\xab", subject={"name": "ada"})])
+    assert to_json_form(User(roles=["ROLE_READER"]))["roles"] == ["reader"]
+    [entry] = to_json_form([AuditEntry(previous_hash=b"\xab", subject={"name": "ada"})])
     assert (entry["previous_hash"], entry["subject"]) == ("ab", {"name": "ada"})
 
 
 def test_enum_value_of_a_newer_server_is_shown_as_its_number() -> None:
-    assert to_json(Job(state=JobState.ValueType(99)))["state"] == "99"
+    assert to_json_form(Job(state=JobState.ValueType(99)))["state"] == "99"
 
 
 def test_restore_progress_shows_index_build_and_check() -> None:

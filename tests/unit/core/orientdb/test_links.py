@@ -26,7 +26,7 @@ from quiesce_core.orientdb.record_ids import RidMap, RidSet
 from quiesce_core.orientdb.record_text import DOCUMENT, ExportedRecord
 from quiesce_core.orientdb.sections import ExportInfo
 from quiesce_core.records.links import LinkChecker, LinkWalker
-from quiesce_core.records.lossless_json import parse_json, to_json
+from quiesce_core.records.lossless_json import format_json, parse_json
 from tests.support.cluster import InProcessCluster
 from tests.support.comparison import compare_with_database
 from tests.support.core.export_builder import CLUSTERS, SCHEMA, build_record_json, write_export
@@ -254,7 +254,7 @@ def test_byte_replacement_and_parsed_remapping_agree(document: dict[str, Any], e
     quick = LinkChecker(lambda _: True, walk, moved).check_document(body)
     checker = LinkChecker(lambda _: True, walk, moved)
     careful = walk.visit_document_links(parse_json(body), lambda _, target: checker.remap_rid_text(target))
-    assert json.loads(quick) == json.loads(to_json(careful))
+    assert json.loads(quick) == json.loads(format_json(careful))
 
 
 DOCUMENT_KIND, BLOB = RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB
@@ -347,7 +347,7 @@ def test_links_in_mixed_collections_are_remapped() -> None:
         return target.replace("#5:", "#9:")
 
     moved = LinkWalker({}).visit_document_links(parse_json(encode_document(document)), visit)
-    assert decode_document(to_json(moved).encode()) == Document(
+    assert decode_document(format_json(moved).encode()) == Document(
         a=[1, RID(9, 1), "#5:1"],
         b={"x": RID(9, 2), "y": "#5:2", "z": 3},
         c=[[RID(9, 3)], LinkBag([RID(9, 4)]), {"k": [RID(9, 5), 0.5]}],

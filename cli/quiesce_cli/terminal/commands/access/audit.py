@@ -14,7 +14,7 @@ from quiesce.client import Client
 from quiesce.rpc.conversion import to_datetime, to_protos
 from quiesce.text import clock_ms, format_amount, format_time, parse_duration_ms
 from quiesce.v1.audit_pb2 import AuditEntry
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.options import LONG_TIMEOUT_S, ParsedValue, cluster_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
@@ -90,7 +90,7 @@ def _is_about(entry: AuditEntry, name: str) -> bool:
 
 
 def _add_hash(entry: AuditEntry) -> dict[str, Any]:
-    return {**to_json(entry), "hash": hash_entry(entry).hex()}
+    return {**to_json_form(entry), "hash": hash_entry(entry).hex()}
 
 
 def _verify_audit_log(output: Output, client: Client, expected_hash: str) -> None:

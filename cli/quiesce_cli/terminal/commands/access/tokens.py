@@ -10,7 +10,7 @@ from quiesce.errors import NotAllowed
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import clock_ms, format_time
 from quiesce.v1.access_pb2 import TokenInfo, User
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.options import DURATION, MutatingCommand, cluster_option
 from quiesce_cli.terminal.output import Column, Output, pass_output
@@ -56,7 +56,9 @@ def list_tokens(output: Output, user_name: str, cluster: str) -> None:
         Column("expires", _format_expiry),
         Column("description"),
     ]
-    output.print_rows(tokens, columns, {"tokens": [to_json(token) | {"user": owners[token.id]} for token in tokens]})
+    output.print_rows(
+        tokens, columns, {"tokens": [to_json_form(token) | {"user": owners[token.id]} for token in tokens]}
+    )
 
 
 @tokens_group.command("create", cls=MutatingCommand)

@@ -15,7 +15,7 @@ from quiesce.rpc.conversion import to_protos
 from quiesce.text import format_time
 from quiesce.v1.access_pb2 import Role, TokenInfo, User
 from quiesce_cli.context_file import write_contexts
-from quiesce_cli.json_forms import to_json
+from quiesce_cli.json_forms import to_json_form
 from quiesce_cli.terminal.clients import connect_cluster
 from quiesce_cli.terminal.commands.access.audit import show_audit_log
 from quiesce_cli.terminal.commands.access.tokens import tokens_group
@@ -80,7 +80,7 @@ def list_users(output: Output, cluster: str) -> None:
     users = to_protos(connect_cluster(cluster).users.list())
     columns: list[Column[User]] = [
         Column("name"),
-        Column("roles", lambda user: ", ".join(to_json(user)["roles"])),
+        Column("roles", lambda user: ", ".join(to_json_form(user)["roles"])),
         Column("databases", lambda user: ", ".join(user.databases) or "all"),
         Column("locked", lambda user: "yes" if user.locked else ""),
         Column("tokens", lambda user: ", ".join(map(_format_token, user.tokens)), wide=True),

@@ -19,7 +19,7 @@ from quiesce.text import format_amount, format_time
 from quiesce.v1.job_pb2 import JOB_STATE_RUNNING, Job, JobProgress
 from quiesce.v1.recovery_pb2 import PlannedRecord, RecoveryReport, UploadResponse
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
-from quiesce_cli.json_forms import format_enum, to_json
+from quiesce_cli.json_forms import format_enum, to_json_form
 from quiesce_cli.terminal.clients import create_coordinator, wait_for_coordinator
 from quiesce_cli.terminal.completion import complete_databases, complete_snapshots
 from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_properties
@@ -183,7 +183,7 @@ class _ChangePreview:
         for record in records:
             self.count += 1
             if not self._limit:
-                self._output.print_item("change", to_json(record), format_planned_record(record))
+                self._output.print_item("change", to_json_form(record), format_planned_record(record))
             elif self.count <= self._limit and not self._output.structured:
                 self._output.print_message(format_planned_record(record))
             elif self.count == self._limit + 1 and not self._output.structured:
