@@ -314,9 +314,8 @@ class _WritePlanner:
 
         # A field that holds edges now is never replaced.
         writers = reversal.field_writers
-        vertex = (
-            self._get_vertex(current.rid) if any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers) else None
-        )
+        has_edge_writes = any(name.startswith(EDGE_FIELD_PREFIXES) for name in writers)
+        vertex = self._get_vertex(current.rid) if has_edge_writes else None
         names = [name for name in writers if vertex is None or name not in vertex.bags]
         target = old if reversal.with_later_values is None else reversal.with_later_values
         # The archive may lack the latest writes, so the live values count, too.

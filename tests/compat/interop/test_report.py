@@ -16,7 +16,7 @@ def test_report_page_lists_the_results() -> None:
     bad = RoundTripResult("bad.json", "2.1", 11, refused="no", unexplained_count=3)
     bad.changed_by_quiesce = [Difference("class", "A", "", "{}", None)]
     text = render_page([good, bad], "3.2.49")
-    assert "with OrientDB 3.2.49;" in text
+    assert "with OrientDB 3.2.49." in text
     assert (
         "| Quiesce | OrientDB changed | by its limits | not explained | back |\n|---|---|---|---|---|---|---|---|---|\n"
         in text
