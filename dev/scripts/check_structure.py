@@ -16,7 +16,12 @@ from pathlib import Path
 
 from dev.harness.paths import PACKAGE_DIRECTORIES, PACKAGE_FOLDERS, ROOT
 
-GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/quiesce/models.py")
+GENERATED = (
+    "client/quiesce/v1/",
+    "client/quiesce/internal/",
+    "client/quiesce/rpc/methods_pb2.py",
+    "client/quiesce/models.py",
+)
 THREAD_MODULES = {
     # Each daemon has one module with threads for repositories.
     "coordinator/quiesce_coordinator/repositories/threads.py",

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from quiesce.v1.peer_pb2 import Outcome
-from quiesce.v1.record_pb2 import Operation as WriteOperation
+from quiesce.internal.v1.peer_pb2 import Outcome
+from quiesce.v1.records_pb2 import Operation as WriteOperation
 from tests.robustness.chaos.history import Operation
 from tests.robustness.chaos.linearizability import Verdict, check
 from tests.robustness.chaos.models import VersionedRegister
