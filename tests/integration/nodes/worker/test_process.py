@@ -319,7 +319,7 @@ async def test_with_clients_only_a_drained_node_has_readers(
 
 
 def test_worker_imports_nothing_that_only_daemons_need() -> None:
-    code = "import sys, quiesce_core.daemon.child_main, nodes.worker.programs; print(*sys.modules)"
+    code = "import sys, quiesce_core.daemon.child_main, quiesce_node.worker.programs; print(*sys.modules)"
     modules = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, text=True).split()
     assert not {"asyncio", "grpc", "importlib.metadata", "structlog"}.intersection(modules)
 
