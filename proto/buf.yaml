@@ -7,8 +7,10 @@ lint:
   except:
     # `quiesce.v1.Records/Get` reads better than `RecordsService/Get`, as with etcd's KV and Lease.
     - SERVICE_SUFFIX
-    # A call answers with the thing itself (a Database, a ReplicaLease) where there is one.
+    # A request is named after its verb and resource, as in Google's AIP-133: `CreateBackupRequest`. This rule would
+    # require `BackupsCreateRequest`.
     - RPC_REQUEST_STANDARD_NAME
+    # A method returns the resource itself, such as a Policy (AIP-131). These two rules would require a wrapper each.
     - RPC_RESPONSE_STANDARD_NAME
     - RPC_REQUEST_RESPONSE_UNIQUE
 breaking:

@@ -74,11 +74,11 @@ def catch_up(site: Site) -> float:
         cluster.client() as client,
         Coordinator(cluster.coordinator_address, **get_daemon_credentials()) as coordinator,
     ):
-        coordinator.policies.pause(CONTINUOUS_POLICY)
+        coordinator.policies.update(CONTINUOUS_POLICY, paused=True)
         for _ in range(BACKLOG_MIB):
             client.database(DATABASE).write(batch)
         began_s = time.monotonic()
-        coordinator.policies.resume(CONTINUOUS_POLICY)
+        coordinator.policies.update(CONTINUOUS_POLICY, paused=False)
     wait_until_restorable(cluster)
     return BACKLOG_MIB / (time.monotonic() - began_s)
 

@@ -3,6 +3,7 @@
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
+from pathlib import Path
 from typing import Any
 
 import grpc
@@ -12,7 +13,7 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor, MethodDescri
 from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
-from dev.harness.protocol import PROTOS, list_proto_files, list_services
+from dev.harness.protocol import INTERNAL_PACKAGE, PROTOS, PUBLIC_PACKAGE, list_methods, list_proto_files, list_services
 from quiesce import reasons
 from quiesce.errors import is_error
 from quiesce.indexing import MAX_KEY_BYTES
@@ -20,6 +21,7 @@ from quiesce.limits import (
     ASSERTIONS,
     BATCH_OPERATIONS,
     REQUEST_BYTES,
+    REQUEST_BYTES_BY_METHOD,
     REQUEST_RATE_S,
     REQUEST_TEXT,
     RESPONSE_BYTES,
@@ -27,6 +29,7 @@ from quiesce.limits import (
     USER_DATABASES,
 )
 from quiesce.rpc import from_rpc_error, open_channel
+from quiesce.v1.access_pb2 import RIGHT_COORDINATE
 from quiesce.v1.databases_pb2 import GetDatabaseRequest
 from quiesce_coordinator.api import policies as service
 from quiesce_coordinator.api.orientdb import CHUNK_BYTES
@@ -35,7 +38,7 @@ from quiesce_coordinator.jobs import runner
 from quiesce_coordinator.jobs.backup import impact as impact_module
 from quiesce_coordinator.policies import policies
 from quiesce_core.repository.maintenance.recovery_kit import MAX_RECEIPTS
-from quiesce_core.server.access import ROLE_RIGHTS
+from quiesce_core.server.access import ROLE_RIGHTS, get_required_right
 from quiesce_core.server.server import RpcServer
 from quiesce_core.snapshot.manifest import MAX_ANCESTORS
 from tests.support.sampling import EXHAUSTIVE
@@ -279,3 +282,27 @@ def test_each_service_documents_its_daemon_and_message_sizes() -> None:
     for name, comment in comments.items():
         assert "Offered by" in comment, name
         assert "4 MiB" in comment, name
+
+
+def test_exactly_the_methods_for_daemons_are_internal() -> None:
+    for_daemons = [method for method in list_methods() if get_required_right(method) == RIGHT_COORDINATE]
+    assert for_daemons == list_methods(INTERNAL_PACKAGE)
+
+
+def test_public_files_contain_and_import_only_what_public_methods_use() -> None:
+    files = [file for file in list_proto_files() if file.package == PUBLIC_PACKAGE]
+    assert {imported.package for file in files for imported in file.dependencies} == {PUBLIC_PACKAGE, "google.protobuf"}
+    methods = [method for method in METHODS.values() if method.containing_service.file in files]
+    used = {message for method in methods for message in (method.input_type, method.output_type)}
+    while nested := {field.message_type for message in used for field in message.fields} - used - {None}:
+        used |= nested
+    assert [name for file in files for name, message in file.message_types_by_name.items() if message not in used] == []
+
+
+def test_each_service_is_in_the_file_of_its_name() -> None:
+    for descriptor in SERVICES:
+        assert Path(descriptor.file.name).stem.replace("_", "") == descriptor.name.lower()
+
+
+def test_request_limits_name_existing_methods() -> None:
+    assert set(REQUEST_BYTES_BY_METHOD) <= set(list_methods())

@@ -135,8 +135,6 @@ class Policies:
     Update = RpcMethod("quiesce.v1.Policies.Update", policies_pb2.UpdatePolicyRequest, policies_pb2.Policy)
     List = RpcMethod("quiesce.v1.Policies.List", policies_pb2.ListPoliciesRequest, policies_pb2.ListPoliciesResponse)
     Get = RpcMethod("quiesce.v1.Policies.Get", policies_pb2.GetPolicyRequest, policies_pb2.Policy)
-    Pause = RpcMethod("quiesce.v1.Policies.Pause", policies_pb2.PausePolicyRequest, policies_pb2.Policy)
-    Resume = RpcMethod("quiesce.v1.Policies.Resume", policies_pb2.ResumePolicyRequest, policies_pb2.Policy)
     Run = RpcMethod("quiesce.v1.Policies.Run", policies_pb2.RunPolicyRequest, policies_pb2.Policy)
     Delete = RpcMethod("quiesce.v1.Policies.Delete", policies_pb2.DeletePolicyRequest, policies_pb2.DeletePolicyResponse)
     ListNextRuns = RpcMethod("quiesce.v1.Policies.ListNextRuns", policies_pb2.ListNextRunsRequest, policies_pb2.ListNextRunsResponse)

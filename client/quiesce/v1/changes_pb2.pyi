@@ -169,7 +169,7 @@ class Change(_message.Message):
 
     @_builtins.property
     def event(self) -> Global___LogEvent:
-        """Only in WatchAll. If set, the change is hidden, belongs to no database, and has no effect."""
+        """Only for the archiver. If set, the change is hidden, belongs to no database, and has no effect."""
 
     def __init__(
         self,
@@ -281,7 +281,7 @@ class AccountChange(_message.Message):
     """The name of the user."""
     deleted: _builtins.bool
     secret: _builtins.bytes
-    """The whole new `Account` of peer.proto, encoded. It has the hashes of the password and the tokens, so it is left out
+    """The whole new `quiesce.internal.v1.Account`, encoded. It has the hashes of the password and the tokens, so it is left out
     unless the request has `with_secrets`. Empty if `deleted`.
     """
     def __init__(
@@ -592,7 +592,7 @@ class WatchRequest(_message.Message):
     max_response_bytes: _builtins.int
     """The largest message that the caller accepts, in bytes. 0: 4 MiB. At least 1 KiB."""
     with_secrets: _builtins.bool
-    """For the archiver of an encrypted repository: WatchAll also sends `AccountChange.secret`. Watch ignores it."""
+    """For the archiver of an encrypted repository, which also needs `AccountChange.secret`. Watch ignores it."""
     @_builtins.property
     def after(self) -> Global___WatchToken:
         """Send the changes after this position: `token` of an earlier answer, or `watch_token` of a scan or a view. The token

@@ -776,60 +776,6 @@ class PublishDatabaseRequest(_message.Message):
 Global___PublishDatabaseRequest: _TypeAlias = PublishDatabaseRequest  # noqa: Y015
 
 @_typing.final
-class UsedIds(_message.Message):
-    """The record ids that a database has given out or reserved."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class NextPositionsEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.int
-        value: _builtins.int
-        def __init__(
-            self,
-            *,
-            key: _builtins.int = ...,
-            value: _builtins.int = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    NAME_FIELD_NUMBER: _builtins.int
-    DATABASE_ID_FIELD_NUMBER: _builtins.int
-    NEXT_CLUSTER_FIELD_NUMBER: _builtins.int
-    NEXT_POSITIONS_FIELD_NUMBER: _builtins.int
-    name: _builtins.str
-    database_id: _builtins.int
-    next_cluster: _builtins.int
-    """The lowest record cluster id that was never used."""
-    @_builtins.property
-    def next_positions(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
-        """By record cluster id, also for dropped ones."""
-
-    def __init__(
-        self,
-        *,
-        name: _builtins.str = ...,
-        database_id: _builtins.int = ...,
-        next_cluster: _builtins.int = ...,
-        next_positions: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_id", b"database_id", "name", b"name", "next_cluster", b"next_cluster", "next_positions", b"next_positions"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___UsedIds: _TypeAlias = UsedIds  # noqa: Y015
-
-@_typing.final
 class AlterSchemaRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

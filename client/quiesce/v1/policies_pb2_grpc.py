@@ -56,16 +56,6 @@ class PoliciesStub:
                 request_serializer=quiesce_dot_v1_dot_policies__pb2.GetPolicyRequest.SerializeToString,
                 response_deserializer=quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
                 _registered_method=True)
-        self.Pause = channel.unary_unary(
-                '/quiesce.v1.Policies/Pause',
-                request_serializer=quiesce_dot_v1_dot_policies__pb2.PausePolicyRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
-                _registered_method=True)
-        self.Resume = channel.unary_unary(
-                '/quiesce.v1.Policies/Resume',
-                request_serializer=quiesce_dot_v1_dot_policies__pb2.ResumePolicyRequest.SerializeToString,
-                response_deserializer=quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
-                _registered_method=True)
         self.Run = channel.unary_unary(
                 '/quiesce.v1.Policies/Run',
                 request_serializer=quiesce_dot_v1_dot_policies__pb2.RunPolicyRequest.SerializeToString,
@@ -96,7 +86,8 @@ class PoliciesServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Update(self, request, context):
-        """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied.
+        """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
+        stay. Two concurrent updates are both applied.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -111,20 +102,6 @@ class PoliciesServicer:
 
     def Get(self, request, context):
         """Returns one policy.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Pause(self, request, context):
-        """Stops the schedule. A running backup continues.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Resume(self, request, context):
-        """Starts the schedule again. Backups that were due during the pause do not count as missed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -172,16 +149,6 @@ def add_PoliciesServicer_to_server(servicer, server):
             'Get': grpc.unary_unary_rpc_method_handler(
                     servicer.Get,
                     request_deserializer=quiesce_dot_v1_dot_policies__pb2.GetPolicyRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_policies__pb2.Policy.SerializeToString,
-            ),
-            'Pause': grpc.unary_unary_rpc_method_handler(
-                    servicer.Pause,
-                    request_deserializer=quiesce_dot_v1_dot_policies__pb2.PausePolicyRequest.FromString,
-                    response_serializer=quiesce_dot_v1_dot_policies__pb2.Policy.SerializeToString,
-            ),
-            'Resume': grpc.unary_unary_rpc_method_handler(
-                    servicer.Resume,
-                    request_deserializer=quiesce_dot_v1_dot_policies__pb2.ResumePolicyRequest.FromString,
                     response_serializer=quiesce_dot_v1_dot_policies__pb2.Policy.SerializeToString,
             ),
             'Run': grpc.unary_unary_rpc_method_handler(
@@ -309,60 +276,6 @@ class Policies:
             target,
             '/quiesce.v1.Policies/Get',
             quiesce_dot_v1_dot_policies__pb2.GetPolicyRequest.SerializeToString,
-            quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Pause(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Policies/Pause',
-            quiesce_dot_v1_dot_policies__pb2.PausePolicyRequest.SerializeToString,
-            quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Resume(request,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.unary_unary(
-            request,
-            target,
-            '/quiesce.v1.Policies/Resume',
-            quiesce_dot_v1_dot_policies__pb2.ResumePolicyRequest.SerializeToString,
             quiesce_dot_v1_dot_policies__pb2.Policy.FromString,
             options,
             channel_credentials,

@@ -38,15 +38,13 @@ class PoliciesStub:
     Create: _grpc.UnaryUnaryMultiCallable[_policies_pb2.CreatePolicyRequest, _policies_pb2.Policy]
     """Refused if a database or repository of the policy does not exist or cannot be used."""
     Update: _grpc.UnaryUnaryMultiCallable[_policies_pb2.UpdatePolicyRequest, _policies_pb2.Policy]
-    """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied."""
+    """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
+    stay. Two concurrent updates are both applied.
+    """
     List: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ListPoliciesRequest, _policies_pb2.ListPoliciesResponse]
     """Returns the policies in the order of their names, without `events`."""
     Get: _grpc.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]
     """Returns one policy."""
-    Pause: _grpc.UnaryUnaryMultiCallable[_policies_pb2.PausePolicyRequest, _policies_pb2.Policy]
-    """Stops the schedule. A running backup continues."""
-    Resume: _grpc.UnaryUnaryMultiCallable[_policies_pb2.ResumePolicyRequest, _policies_pb2.Policy]
-    """Starts the schedule again. Backups that were due during the pause do not count as missed."""
     Run: _grpc.UnaryUnaryMultiCallable[_policies_pb2.RunPolicyRequest, _policies_pb2.Policy]
     """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
     Delete: _grpc.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]
@@ -64,15 +62,13 @@ class PoliciesAsyncStub(PoliciesStub):
     Create: _aio.UnaryUnaryMultiCallable[_policies_pb2.CreatePolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
     """Refused if a database or repository of the policy does not exist or cannot be used."""
     Update: _aio.UnaryUnaryMultiCallable[_policies_pb2.UpdatePolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied."""
+    """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
+    stay. Two concurrent updates are both applied.
+    """
     List: _aio.UnaryUnaryMultiCallable[_policies_pb2.ListPoliciesRequest, _policies_pb2.ListPoliciesResponse]  # type: ignore[assignment]
     """Returns the policies in the order of their names, without `events`."""
     Get: _aio.UnaryUnaryMultiCallable[_policies_pb2.GetPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
     """Returns one policy."""
-    Pause: _aio.UnaryUnaryMultiCallable[_policies_pb2.PausePolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Stops the schedule. A running backup continues."""
-    Resume: _aio.UnaryUnaryMultiCallable[_policies_pb2.ResumePolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
-    """Starts the schedule again. Backups that were due during the pause do not count as missed."""
     Run: _aio.UnaryUnaryMultiCallable[_policies_pb2.RunPolicyRequest, _policies_pb2.Policy]  # type: ignore[assignment]
     """Starts a backup now, or after the current one has ended. For retention, its snapshot replaces no scheduled one."""
     Delete: _aio.UnaryUnaryMultiCallable[_policies_pb2.DeletePolicyRequest, _policies_pb2.DeletePolicyResponse]  # type: ignore[assignment]
@@ -99,7 +95,9 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         request: _policies_pb2.UpdatePolicyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Changes some settings. The other settings and the event log stay. Two concurrent updates are both applied."""
+        """Changes some settings, pauses or resumes the policy, or does both in one step. The other settings and the event log
+        stay. Two concurrent updates are both applied.
+        """
 
     @_abc_1.abstractmethod
     def List(
@@ -116,22 +114,6 @@ class PoliciesServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
         """Returns one policy."""
-
-    @_abc_1.abstractmethod
-    def Pause(
-        self,
-        request: _policies_pb2.PausePolicyRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Stops the schedule. A running backup continues."""
-
-    @_abc_1.abstractmethod
-    def Resume(
-        self,
-        request: _policies_pb2.ResumePolicyRequest,
-        context: _ServicerContext,
-    ) -> _typing.Union[_policies_pb2.Policy, _abc.Awaitable[_policies_pb2.Policy]]:
-        """Starts the schedule again. Backups that were due during the pause do not count as missed."""
 
     @_abc_1.abstractmethod
     def Run(

@@ -28,7 +28,8 @@ if _version_not_supported:
 
 
 class RecoveriesStub:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    """Brings data from a backup into the running cluster, or undoes a statement.
+    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
     every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
@@ -51,7 +52,8 @@ class RecoveriesStub:
 
 
 class RecoveriesServicer:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    """Brings data from a backup into the running cluster, or undoes a statement.
+    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
     every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
@@ -103,7 +105,8 @@ def add_RecoveriesServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class Recoveries:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    """Brings data from a backup into the running cluster, or undoes a statement.
+    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
     every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 

@@ -29,7 +29,8 @@ GRPC_GENERATED_VERSION: str
 GRPC_VERSION: str
 
 class RecoveriesStub:
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    """Brings data from a backup into the running cluster, or undoes a statement.
+    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
     every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
@@ -58,7 +59,8 @@ class RecoveriesStub:
 
 @_typing.type_check_only
 class RecoveriesAsyncStub(RecoveriesStub):
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    """Brings data from a backup into the running cluster, or undoes a statement.
+    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
     every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 
@@ -83,7 +85,8 @@ class RecoveriesAsyncStub(RecoveriesStub):
     """
 
 class RecoveriesServicer(metaclass=_abc_1.ABCMeta):
-    """Recoveries. A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
+    """Brings data from a backup into the running cluster, or undoes a statement.
+    A recovery writes a database of a snapshot, or a part of one, into the running cluster. Offered by
     every coordinator. A message to the client has at most 4 MiB, unless the request allows more.
     """
 

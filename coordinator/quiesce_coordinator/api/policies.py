@@ -104,8 +104,10 @@ class PoliciesService(PoliciesServicer):
         return await self._to_message_with_warnings(policy, UpkeepResults())
 
     async def Update(self, request: policies_pb2.UpdatePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
-        """Change some settings of a policy."""
+        """Change some settings of a policy, and pause or resume it."""
         self._scheduler.check_can_wake()
+        if request.HasField("paused") and not request.fields.paths and not request.spec.ListFields():
+            return await self._pause_or_resume(request)
         old_spec = (await self._policies.find_policy(request.name)).value.spec
         spec = apply_spec_update(old_spec, request)
         await self._validate_spec(spec)
@@ -115,7 +117,8 @@ class PoliciesService(PoliciesServicer):
 
         def apply_update(policy: BackupPolicy) -> BackupPolicy:
             # Apply the change to the stored policy, because another request may have changed other settings.
-            return policy.with_spec(apply_spec_update(policy.spec, request), self._clock(), changed_fields)
+            updated = policy.with_spec(apply_spec_update(policy.spec, request), self._clock(), changed_fields)
+            return self._apply_paused(updated, request)
 
         async with self._admit(spec):
             entry = await self._policies.update_policy(request.name, apply_update)
@@ -128,6 +131,22 @@ class PoliciesService(PoliciesServicer):
                 "delete the snapshots and changes that only the window has kept, and their times cannot be restored"
             )
         return message
+
+    async def _pause_or_resume(self, request: policies_pb2.UpdatePolicyRequest) -> policies_pb2.Policy:
+        """Change only `paused`. The settings are not validated, because a broken policy must be pausable too."""
+        if not request.paused:
+            # After a restore, the configuration may lack a repository of the policy.
+            for repository in (await self._policies.find_policy(request.name)).value.repositories:
+                self._repositories.get(repository)
+        results = await self._queue.load_results()
+        entry = await self._policies.update_policy(request.name, lambda policy: self._apply_paused(policy, request))
+        self._scheduler.wake()
+        return self._to_message(entry.value, results)
+
+    def _apply_paused(self, policy: BackupPolicy, request: policies_pb2.UpdatePolicyRequest) -> BackupPolicy:
+        if not request.HasField("paused"):
+            return policy
+        return policy.pause(self._clock()) if request.paused else policy.resume(self._clock())
 
     async def _to_message_with_warnings(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
         """Return a policy with warnings about its settings."""
@@ -185,28 +204,6 @@ class PoliciesService(PoliciesServicer):
         """Return one policy."""
         results = await self._queue.load_results()
         return self._to_message((await self._policies.find_policy(request.name)).value, results)
-
-    async def Pause(self, request: policies_pb2.PausePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
-        """Start no further runs of a policy."""
-        self._scheduler.check_can_wake()
-
-        def pause_policy(policy: BackupPolicy) -> BackupPolicy:
-            return policy.with_runs(RunKind.BACKUP, table=policy.backups.table.pause()).with_event(
-                self._clock(), "paused"
-            )
-
-        results = await self._queue.load_results()
-        return self._to_message((await self._policies.update_policy(request.name, pause_policy)).value, results)
-
-    async def Resume(self, request: policies_pb2.ResumePolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
-        """Start the runs of a paused policy again. After a restore, its repositories may be missing."""
-        self._scheduler.check_can_wake()
-        for repository in (await self._policies.find_policy(request.name)).value.repositories:
-            self._repositories.get(repository)
-        results = await self._queue.load_results()
-        entry = await self._policies.update_policy(request.name, lambda policy: policy.resume(self._clock()))
-        self._scheduler.wake()
-        return self._to_message(entry.value, results)
 
     async def Run(self, request: policies_pb2.RunPolicyRequest, context: Context) -> policies_pb2.Policy:  # noqa: ARG002, N802
         """Start a run now."""

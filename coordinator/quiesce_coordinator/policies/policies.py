@@ -203,6 +203,10 @@ class BackupPolicy:
         policy = replace(self, spec=spec, backups=backups, drills=drills, last_snapshot_id=last_snapshot_id)
         return policy.with_event(now_ms, f"changed: {changed_fields}")
 
+    def pause(self, now_ms: int) -> BackupPolicy:
+        """Return the policy with its schedule stopped. A running backup continues."""
+        return self.with_runs(RunKind.BACKUP, table=self.backups.table.pause()).with_event(now_ms, "paused")
+
     def resume(self, now_ms: int) -> BackupPolicy:
         """Return the policy after a pause. Runs that became due during the pause do not count as missed."""
         policy = replace(self, drills=self.drills and self.drills.restart_schedule(now_ms))

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
-from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest, UsedIds
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import (
     Database,
@@ -23,7 +23,6 @@ from quiesce.v1.databases_pb2 import (
     PreserveSection,
     RecordCluster,
     SchemaChange,
-    UsedIds,
 )
 from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
 from quiesce_core._native import segment_checksum

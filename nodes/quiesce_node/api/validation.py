@@ -14,6 +14,7 @@ import msgspec
 
 from quiesce import reasons
 from quiesce.errors import BatchTooLarge, InvalidRequest
+from quiesce.internal.v1 import database_recovery_pb2
 from quiesce.limits import (
     BATCH_BYTES,
     BATCH_OPERATIONS,
@@ -78,7 +79,7 @@ def _validate_json(text: bytes, expected_type: Any, description: str) -> None:
         raise InvalidRequest(detail=f"{description} is not the JSON that an export needs: {error}") from None
 
 
-def validate_used_ids(used: databases_pb2.UsedIds) -> None:
+def validate_used_ids(used: database_recovery_pb2.UsedIds) -> None:
     """Check the next ids of a database in a snapshot. Raises InvalidRequest if one is out of range."""
     location = f"the next ids of database `{used.name}`"
     # The next id is one above the highest, if all are used.

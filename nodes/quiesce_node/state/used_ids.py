@@ -7,10 +7,11 @@ See docs/decisions/0115-recovered-ids-and-versions.md.
 
 from __future__ import annotations
 
+from quiesce.internal.v1.database_recovery_pb2 import UsedIds
 from quiesce.internal.v1.peer_pb2 import FormerDatabases
 from quiesce.limits import FORMER_DATABASES, FORMER_DATABASES_BYTES
 from quiesce.records.types import MAX_CHOSEN_POSITION, MAX_CLUSTER_ID
-from quiesce.v1.databases_pb2 import Database, UsedIds
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.schema.compiled_schema import CompiledSchema
 from quiesce_node.state.working import WorkingState
 from quiesce_node.store import keys

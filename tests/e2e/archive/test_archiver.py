@@ -84,12 +84,12 @@ def test_policy_turns_the_archive_on_and_off(archived: Cluster) -> None:
             assert scrape(address)["archive_gaps"] == {f"{CONTINUOUS_POLICY},default": 0}
 
         # benbjohnson/litestream#781: a paused archive was not reported.
-        policies.pause(CONTINUOUS_POLICY)
+        policies.update(CONTINUOUS_POLICY, paused=True)
         until(lambda: not any(map(find_archiver, cluster.coordinators)), 60, "the archiver ends")
         write_person(client)
         report = wait_for_report(cluster, lambda report: report.archive.lag_ms, "a lag")
         assert any("no changes are archived" in condition.summary for condition in report.conditions)
-        policies.resume(CONTINUOUS_POLICY)
+        policies.update(CONTINUOUS_POLICY, paused=False)
         assert len(wait_until_restorable(cluster).periods) == 1
         check_archive(cluster)
 

@@ -84,7 +84,9 @@ def test_policy_lifecycle(cluster: Cluster) -> None:
     assert policies(cluster, "update", "nightly", "--pause").code == 0
     assert shown(cluster, "nightly")["next_ms"] == 0
     assert shown(cluster, "nightly")["next_runs"] == []
-    assert policies(cluster, "update", "nightly", "--resume").code == 0
+    assert policies(cluster, "update", "nightly", "--resume", "--retries=5").code == 0
+    resumed = shown(cluster, "nightly")
+    assert (resumed["paused"], resumed["spec"]["schedule"]["retries"]) == (False, 5)
     refused = policies(cluster, "delete", "nightly")
     assert refused.code == reasons.confirmation_required.exit_code
     assert "30 2 29 2 * Europe/Berlin" in refused.error

@@ -81,7 +81,7 @@ class ExampleSite:
         # Recreating the policy would leave a gap in the archive, and start a backup beside that of the example.
         if "nightly" in names:
             policies.update("nightly", every=timedelta(days=1), keep_daily=None)
-            policies.resume("nightly")
+            policies.update("nightly", paused=False)
         else:
             policies.create("nightly", every=timedelta(days=1), keep_last=5, continuous=timedelta(days=1))
             until(lambda: policies.get("nightly").last_success, 120, "the first snapshot of the policy")

@@ -108,7 +108,7 @@ def test_call_directly_after_a_restore_waits_for_running_coordinators(tmp_path: 
         cluster.wait_until_awaiting_restore()
         with Coordinator(cluster.coordinator_address) as coordinator:
             coordinator.snapshots.restore(snapshot_id, cluster.members)
-            assert not coordinator.policies.resume("nightly").paused
+            assert not coordinator.policies.update("nightly", paused=False).paused
 
 
 @pytest.mark.long

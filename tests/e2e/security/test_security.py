@@ -10,6 +10,7 @@ from pathlib import Path
 
 import grpc
 import pytest
+from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 from dev.harness.cli import quiesce
 from dev.harness.cluster import Cluster
@@ -69,6 +70,24 @@ def test_every_method_refuses_unauthenticated_and_unauthorized_callers(cluster: 
             if get_required_right(method) != RIGHT_CONNECT:
                 assert refusal(channel, method, nobody) is grpc.StatusCode.PERMISSION_DENIED, method
         assert contents(client) == before
+
+
+def test_reflection_lists_only_the_services_for_users(cluster: Cluster, nobody: str) -> None:
+    of_node = ("Audit", "Changes", "Databases", "Node", "Records", "Users")
+    for address, expected in (
+        (cluster.members[cluster.leader()], of_node),
+        (cluster.coordinator_address, OF_COORDINATOR),
+    ):
+        with channel_to(address) as channel:
+            # This is the request of `grpcurl list`.
+            [response] = reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo(
+                iter([reflection_pb2.ServerReflectionRequest(list_services="*")]),
+                metadata=[("authorization", f"Bearer {nobody}")],
+                timeout=30,
+            )
+        listed = {service.name for service in response.list_services_response.service}
+        standard = {"grpc.health.v1.Health", "grpc.reflection.v1alpha.ServerReflection"}
+        assert listed == standard | {f"quiesce.v1.{name}" for name in expected}
 
 
 @pytest.mark.promise("P14", fault="calls with a revoked token")

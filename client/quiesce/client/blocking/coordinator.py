@@ -892,11 +892,12 @@ class Policies(base.Blocking[AsyncPolicies]):
         """
         return self._thread.run(self._async_client.create(name, **settings))
 
-    def update(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
-        """Change some settings of a policy. The other settings and the event log stay.
+    def update(self, name: str, *, paused: bool | None = None, **settings: Unpack[PolicySettings]) -> models.Policy:
+        """Change some settings of a policy, or pause or resume it. The other settings and the event log stay.
 
         Args:
             name: the name of the policy.
+            paused: True stops the schedule, and False starts it again. A running backup continues.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
@@ -912,8 +913,10 @@ class Policies(base.Blocking[AsyncPolicies]):
             >>> policy = coordinator.policies.update("nightly", every=timedelta(days=2), keep_daily=30)
             >>> policy.schedule.every, policy.retention.daily
             (datetime.timedelta(days=2), 30)
+            >>> coordinator.policies.update("nightly", paused=True).paused
+            True
         """
-        return self._thread.run(self._async_client.update(name, **settings))
+        return self._thread.run(self._async_client.update(name, paused=paused, **settings))
 
     def get(self, name: str) -> models.Policy:
         """Return one policy.
@@ -933,42 +936,6 @@ class Policies(base.Blocking[AsyncPolicies]):
             datetime.datetime(..., tzinfo=datetime.timezone.utc)
         """
         return self._thread.run(self._async_client.get(name))
-
-    def pause(self, name: str) -> models.Policy:
-        """Pause a policy. It starts no further runs.
-
-        Args:
-            name: the name of the policy.
-
-        Returns:
-            The paused policy.
-
-        Raises:
-            UnknownPolicy: there is no such policy.
-
-        Example:
-            >>> coordinator.policies.pause("nightly").paused
-            True
-        """
-        return self._thread.run(self._async_client.pause(name))
-
-    def resume(self, name: str) -> models.Policy:
-        """Resume a paused policy.
-
-        Args:
-            name: the name of the policy.
-
-        Returns:
-            The policy with its `next_run`.
-
-        Raises:
-            UnknownPolicy: there is no such policy.
-
-        Example:
-            >>> coordinator.policies.resume("nightly").paused
-            False
-        """
-        return self._thread.run(self._async_client.resume(name))
 
     def run(self, name: str) -> models.Policy:
         """Start a run now, or after the current run has ended.

@@ -116,11 +116,14 @@ class AsyncPolicies(ServiceClient):
         spec = build_policy_spec(name, settings)
         return models.Policy.from_proto(await self._call(rpc.Policies.Create(spec=spec)))
 
-    async def update(self, name: str, **settings: Unpack[PolicySettings]) -> models.Policy:
-        """Change some settings of a policy. The other settings and the event log stay.
+    async def update(
+        self, name: str, *, paused: bool | None = None, **settings: Unpack[PolicySettings]
+    ) -> models.Policy:
+        """Change some settings of a policy, or pause or resume it. The other settings and the event log stay.
 
         Args:
             name: the name of the policy.
+            paused: True stops the schedule, and False starts it again. A running backup continues.
             **settings: keyword arguments of `create`. None resets a setting to its default. None for either
                 `drill_cron` or `drill_every` turns the drills off, unless you also set the other one.
 
@@ -136,10 +139,13 @@ class AsyncPolicies(ServiceClient):
             >>> policy = coordinator.policies.update("nightly", every=timedelta(days=2), keep_daily=30)
             >>> policy.schedule.every, policy.retention.daily
             (datetime.timedelta(days=2), 30)
+            >>> coordinator.policies.update("nightly", paused=True).paused
+            True
         """
-        spec = build_policy_spec(name, settings)
+        spec = build_policy_spec(name, settings) if settings else None
         mask = FieldMask(paths=_list_changed_paths(settings))
-        return models.Policy.from_proto(await self._call(rpc.Policies.Update(name=name, spec=spec, fields=mask)))
+        call = rpc.Policies.Update(name=name, spec=spec, fields=mask, paused=paused)
+        return models.Policy.from_proto(await self._call(call))
 
     async def list(self) -> builtins.list[models.Policy]:
         """Return all policies, ordered by name, without their event logs.
@@ -175,42 +181,6 @@ class AsyncPolicies(ServiceClient):
             datetime.datetime(..., tzinfo=datetime.timezone.utc)
         """
         return models.Policy.from_proto(await self._call(rpc.Policies.Get(name=name)))
-
-    async def pause(self, name: str) -> models.Policy:
-        """Pause a policy. It starts no further runs.
-
-        Args:
-            name: the name of the policy.
-
-        Returns:
-            The paused policy.
-
-        Raises:
-            UnknownPolicy: there is no such policy.
-
-        Example:
-            >>> coordinator.policies.pause("nightly").paused
-            True
-        """
-        return models.Policy.from_proto(await self._call(rpc.Policies.Pause(name=name)))
-
-    async def resume(self, name: str) -> models.Policy:
-        """Resume a paused policy.
-
-        Args:
-            name: the name of the policy.
-
-        Returns:
-            The policy with its `next_run`.
-
-        Raises:
-            UnknownPolicy: there is no such policy.
-
-        Example:
-            >>> coordinator.policies.resume("nightly").paused
-            False
-        """
-        return models.Policy.from_proto(await self._call(rpc.Policies.Resume(name=name)))
 
     async def run(self, name: str) -> models.Policy:
         """Start a run now, or after the current run has ended.

@@ -7,7 +7,6 @@ from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
-from quiesce.v1 import databases_pb2 as _databases_pb2
 import builtins as _builtins
 import sys
 import typing as _typing
@@ -126,7 +125,7 @@ class PublishRecoveredRequest(_message.Message):
     replaced_name: _builtins.str
     """If another database has `new_name`, it gets this name in the same step. Empty: the request is refused then."""
     @_builtins.property
-    def source(self) -> _databases_pb2.UsedIds:
+    def source(self) -> Global___UsedIds:
         """The database in the snapshot. Its `database_id` is 0 if the snapshot is not of this cluster or an ancestor."""
 
     @_builtins.property
@@ -139,7 +138,7 @@ class PublishRecoveredRequest(_message.Message):
         database: _builtins.str = ...,
         new_name: _builtins.str = ...,
         replaced_name: _builtins.str = ...,
-        source: _databases_pb2.UsedIds | None = ...,
+        source: Global___UsedIds | None = ...,
         tallies: _abc.Iterable[Global___PublishRecoveredRequest.Tally] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
@@ -164,3 +163,57 @@ class PublishRecoveredResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PublishRecoveredResponse: _TypeAlias = PublishRecoveredResponse  # noqa: Y015
+
+@_typing.final
+class UsedIds(_message.Message):
+    """The record ids that a database has given out or reserved."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class NextPositionsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    NAME_FIELD_NUMBER: _builtins.int
+    DATABASE_ID_FIELD_NUMBER: _builtins.int
+    NEXT_CLUSTER_FIELD_NUMBER: _builtins.int
+    NEXT_POSITIONS_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    database_id: _builtins.int
+    next_cluster: _builtins.int
+    """The lowest record cluster id that was never used."""
+    @_builtins.property
+    def next_positions(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """By record cluster id, also for dropped ones."""
+
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        database_id: _builtins.int = ...,
+        next_cluster: _builtins.int = ...,
+        next_positions: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["database_id", b"database_id", "name", b"name", "next_cluster", b"next_cluster", "next_positions", b"next_positions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UsedIds: _TypeAlias = UsedIds  # noqa: Y015

@@ -1126,11 +1126,11 @@ class FormerDatabases(_message.Message):
 
     DATABASES_FIELD_NUMBER: _builtins.int
     @_builtins.property
-    def databases(self) -> _containers.RepeatedCompositeFieldContainer[_databases_pb2.UsedIds]: ...
+    def databases(self) -> _containers.RepeatedCompositeFieldContainer[_database_recovery_pb2.UsedIds]: ...
     def __init__(
         self,
         *,
-        databases: _abc.Iterable[_databases_pb2.UsedIds] | None = ...,
+        databases: _abc.Iterable[_database_recovery_pb2.UsedIds] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...

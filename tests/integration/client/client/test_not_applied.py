@@ -118,7 +118,7 @@ async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied
     refusals: list[QuiesceError] = [errors.Unavailable(detail="lost"), EXPIRED, EXPIRED]
 
     class Refusing(policies_pb2_grpc.PoliciesServicer):
-        async def Pause(self, _request: Any, _context: Any) -> Any:  # noqa: N802
+        async def Update(self, _request: Any, _context: Any) -> Any:  # noqa: N802
             raise refusals.pop(0)
 
     server = RpcServer("127.0.0.1:0")
@@ -126,7 +126,7 @@ async def test_refusal_after_coordinator_failover_is_not_reported_as_not_applied
     port = await server.start([])
     async with AsyncCoordinator(f"127.0.0.1:{port},localhost:{port}") as coordinator:
         with pytest.raises(OutcomeUnknown):
-            await coordinator.policies.pause("nightly")
+            await coordinator.policies.update("nightly", paused=True)
         with pytest.raises(NotAuthenticated):
-            await coordinator.policies.pause("nightly")
+            await coordinator.policies.update("nightly", paused=True)
     await server.stop(0)

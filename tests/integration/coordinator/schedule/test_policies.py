@@ -7,6 +7,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -209,7 +210,9 @@ async def test_invalid_policies_are_rejected(running: tuple[Coordinator, AsyncPo
     ):
         with pytest.raises(errors.InvalidRequest):
             await create_from_spec(client, wrong)
-    for call in (client.get, client.pause, client.resume, client.run, client.delete, client.list_next_runs):
+    pause = partial(client.update, paused=True)
+    resume = partial(client.update, paused=False)
+    for call in (client.get, pause, resume, client.run, client.delete, client.list_next_runs):
         with raises_error(reasons.unknown_policy):
             await call("nobody")
     assert [policy.spec.name for policy in to_protos(await client.list())] == ["hourly"]
@@ -222,14 +225,25 @@ def test_midnight_means_daily() -> None:
     assert Cron(normalize_spec(message).schedule.cron).fields == Cron("@daily").fields
 
 
+async def test_update_changes_and_resumes_together_or_not_at_all(running: tuple[Coordinator, AsyncPolicies]) -> None:
+    _, client = running
+    await create_from_spec(client, make_policy_spec())
+    await client.update("hourly", paused=True)
+    with raises_error(reasons.unknown_repository):
+        await client.update("hourly", paused=False, copy_to=["nowhere"])
+    assert (await client.update("hourly", keep_last=2)).paused
+    policy = await client.update("hourly", paused=False, keep_last=3)
+    assert (policy.paused, policy.retention.keep_last) == (False, 3)
+
+
 async def test_paused_policy_starts_no_runs_and_does_not_catch_up(running: tuple[Coordinator, AsyncPolicies]) -> None:
     coordinator, client = running
     await create_from_spec(client, make_policy_spec())
-    assert (await client.pause("hourly")).proto.next_ms == 0
+    assert (await client.update("hourly", paused=True)).proto.next_ms == 0
     coordinator.at(START + 5 * HOUR + 1)
     await asyncio.sleep(0.1)
     assert await client.list_next_runs() == []
-    assert (await client.resume("hourly")).proto.next_ms == START + 6 * HOUR
+    assert (await client.update("hourly", paused=False)).proto.next_ms == START + 6 * HOUR
     await asyncio.sleep(0.1)
     assert await list_job_ids(coordinator) == []
     coordinator.at(START + 6 * HOUR)
@@ -313,7 +327,7 @@ async def test_a_run_that_cannot_begin_fails_or_waits(
         return "atlantis" in (await client.get("wrong")).last_error
 
     await async_until(refused)
-    await client.pause("wrong")
+    await client.update("wrong", paused=True)
     # Somebody's backup is under way: that will be over.
     cluster.worker_may_end.clear()
     await coordinator.leading.start_backup(CreateBackupRequest(), "")
@@ -622,7 +636,7 @@ async def test_a_restored_cluster_has_the_policies_paused(
         coordinator.at(START + 5 * HOUR)
         await asyncio.sleep(0.1)
         assert await coordinator.jobs.list_jobs() == []
-        assert (await other.resume("hourly")).proto.next_ms == START + 6 * HOUR
+        assert (await other.update("hourly", paused=False)).proto.next_ms == START + 6 * HOUR
         coordinator.at(START + 6 * HOUR)
         assert len(await wait_for_jobs(coordinator, 1)) == 1
 

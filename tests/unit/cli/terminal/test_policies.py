@@ -35,9 +35,7 @@ def test_update_sends_only_the_given_fields(policies: Mock) -> None:
     assert policies.update.call_args.kwargs == expected
 
 
-@pytest.mark.parametrize(
-    "options", ["", "--resume --zone=UTC", "--drill-cron=@daily --drill-every=1d", "--no-drill --drill-every=1d"]
-)
+@pytest.mark.parametrize("options", ["", "--drill-cron=@daily --drill-every=1d", "--no-drill --drill-every=1d"])
 def test_update_refuses_missing_and_contradicting_options(policies: Mock, options: str) -> None:
     assert run(["policies", "update", "nightly", *options.split()]) == 2
     assert not policies.method_calls

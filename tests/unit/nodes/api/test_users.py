@@ -21,7 +21,7 @@ from quiesce.errors import InvalidRequest, NoLeader, NotAllowed, NotApplied, is_
 from quiesce.internal.v1.peer_pb2 import Account, ChangeAccount, Command
 from quiesce.limits import LOG_INS
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1 import access_pb2, change_pb2, snapshot_pb2, users_pb2  # noqa: F401 - they define the rights of their methods
+from quiesce.v1 import changes_pb2, jobs_pb2, snapshots_pb2, users_pb2  # noqa: F401 - they define the methods
 from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_PURGER, ROLE_READER
 from quiesce.v1.audit_pb2 import ListAuditEntriesRequest
 from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster

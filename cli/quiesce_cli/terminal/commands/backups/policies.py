@@ -278,16 +278,11 @@ def update_policy(
             settings[keyword] = None
     if not settings and pause is None:
         raise click.UsageError("Nothing to change. See --help for the options.")
-    if settings and pause is not None:
-        # They are two calls, so a failure could leave the command half done.
-        raise click.UsageError("Give --pause or --resume in a command of its own, without other changes.")
-    policies = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies
-    if settings:
-        _print_changed_policy(output, policies.update(name, **settings).proto, "changed", settings)
-    elif pause:
-        _print_changed_policy(output, policies.pause(name).proto, "paused", settings)
-    else:
-        _print_changed_policy(output, policies.resume(name).proto, "resumed", settings)
+    policy = connect_coordinator(coordinator, LONG_TIMEOUT_S).policies.update(name, paused=pause, **settings).proto
+    verbs = ["changed"] if settings else []
+    if pause is not None:
+        verbs.append("paused" if pause else "resumed")
+    _print_changed_policy(output, policy, " and ".join(verbs), settings)
 
 
 @policies_group.command(name="list")
