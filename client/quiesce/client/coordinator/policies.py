@@ -142,6 +142,8 @@ class AsyncPolicies(ServiceClient):
             >>> coordinator.policies.update("nightly", paused=True).paused
             True
         """
+        if not settings and paused is None:
+            raise InvalidRequest(detail="there is nothing to change. Give a setting, such as `keep_daily=7`")
         spec = build_policy_spec(name, settings) if settings else None
         mask = FieldMask(paths=_list_changed_paths(settings))
         call = rpc.Policies.Update(name=name, spec=spec, fields=mask, paused=paused)
@@ -344,8 +346,6 @@ def _convert_setting(keyword: str, field: Any, value: Any) -> object:
 
 
 def _list_changed_paths(settings: Mapping[str, Any]) -> list[str]:
-    if not settings:
-        raise InvalidRequest(detail="there is nothing to change. Give a setting, such as `keep_daily=7`")
     paths = {keyword: _PATH_BY_SETTING[keyword] for keyword in settings}
     # A drill cannot exist without a schedule, so removing the schedule removes the drill.
     drill_keywords = settings.keys() & {"drill_cron", "drill_every"}

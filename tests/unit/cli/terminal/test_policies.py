@@ -32,7 +32,7 @@ def test_update_sends_only_the_given_fields(policies: Mock) -> None:
     options = ["--keep-daily=0", "--missed=run-once", "--copy-to=offsite", "--drill-every=1h", "--no-assertions"]
     assert run(["policies", "update", "nightly", *options]) == 0
     expected = {"keep_daily": 0, "missed": "run-once", "copy_to": ("offsite",), "drill_every": 3600, "assertions": None}
-    assert policies.update.call_args.kwargs == expected
+    assert policies.update.call_args.kwargs == {"paused": None, **expected}
 
 
 @pytest.mark.parametrize("options", ["", "--drill-cron=@daily --drill-every=1d", "--no-drill --drill-every=1d"])
