@@ -64,7 +64,6 @@ x-coordinator-environment: &coordinator-environment
   QUIESCE_COORDINATOR_CLUSTER: *cluster-addresses
   QUIESCE_COORDINATOR_REPOSITORY: /var/lib/quiesce-repository
   # /tmp is too small for these.
-  QUIESCE_COORDINATOR_DRILL_DIRECTORY: /var/lib/quiesce/drills
   QUIESCE_COORDINATOR_SPOOL_DIRECTORY: /var/lib/quiesce/spool
   QUIESCE_COORDINATOR_LOG_FORMAT: json
   QUIESCE_COORDINATOR_CERTIFICATES: *certificates

@@ -65,11 +65,9 @@ class CoordinatorConfig:
     repositories: Mapping[str, str]
     # For each of these addresses, the address with its profile.
     profiled_addresses: Mapping[str, str]
-    # The directory for the temporary nodes of drills.
-    drill_directory: Path
-    # The directory for files of imports and exports, the maximum of their total bytes, and the maximum number of
-    # imports and exports at a time.
+    # The directory for all temporary files, including the nodes of restore drills.
     spool_directory: Path
+    # The maximum total bytes of the files of imports and exports.
     spool_limit: int
     max_imports_exports: int
     timeouts: JobTimeouts
@@ -193,11 +191,9 @@ KEYS = (
     ConfigKey("repository", parse_optional_repository, "",
         "Default repository for snapshots. All nodes need access to it.", "ADDRESS"),
     ConfigKey("repositories", parse_named_repositories, "", "Other repositories: NAME=ADDRESS,…", "LIST"),
-    ConfigKey("drill_directory", parse_optional_directory, "",
-        "Directory for restore drills (default: a temporary one).", "DIR"),
     ConfigKey(
         "spool_directory", parse_optional_directory, "",
-        "Directory for files of imports, exports and recoveries (default: a temporary one).", "DIR",
+        "Directory for restore drills, recoveries, imports and exports (default: a temporary one).", "DIR",
     ),
     ConfigKey("spool_limit", parse_size_setting, "16GiB",
         "Maximum total size of the files of imports and exports.", SIZE, rare=True),
@@ -245,7 +241,6 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
         cluster=parsed["cluster"],
         repositories={name: strip_profile(address) for name, address in addresses.items()},
         profiled_addresses=_index_profiled_addresses(addresses),
-        drill_directory=parsed["drill_directory"] or get_default_drill_directory(parsed["listen"]),
         spool_directory=parsed["spool_directory"] or _get_default_spool_directory(parsed["listen"]),
         spool_limit=parsed["spool_limit"],
         max_imports_exports=parsed["max_imports_exports"],
@@ -261,13 +256,7 @@ def parse_coordinator_config(values: Mapping[str, object]) -> CoordinatorConfig:
     )
 
 
-# Not beside the code that uses the directories: the command would import that code before `speed_up_imports`.
-def get_default_drill_directory(listen: str) -> Path:
-    """Return the default directory for drills: named after the listen address, among the system's temporary files."""
-    name = listen.replace(":", "-").replace("[", "").replace("]", "")
-    return Path(tempfile.gettempdir()) / f"quiesce-drills-{os.geteuid()}-{name}"
-
-
 def _get_default_spool_directory(listen: str) -> Path:
     # No other coordinator on this machine uses it.
-    return Path(tempfile.gettempdir()) / f"quiesce-spool-{os.geteuid()}-{listen.replace(':', '-')}"
+    name = listen.replace(":", "-").replace("[", "").replace("]", "")
+    return Path(tempfile.gettempdir()) / f"quiesce-spool-{os.geteuid()}-{name}"

@@ -190,7 +190,7 @@ class RunningCoordinator:
             stall_s=self._stall_s,
         )
         self._recoveries = RecoveryHandler(client, processes, admission)
-        self._drill_scratch = ScratchDirectory(config.drill_directory, "drill")
+        self._drill_scratch = ScratchDirectory(config.spool_directory, "drill")
         make_cluster = partial(TemporaryCluster, self._drill_scratch, idle_s=self._stall_s)
         drills = DrillHandler(client, repositories, make_cluster, DrillTimeouts(stall_ms=config.timeouts.stall_ms))
         handlers = [self._backups, self._recoveries, drills]

@@ -58,8 +58,8 @@ class NodeConfig:
     join: tuple[str, ...]
     # Whether a new node asks for a vote.
     promote: bool
-    backup_priority: int
-    nobackup: bool
+    # None: backups never choose this node.
+    backup_priority: int | None
     await_restore: bool
     exit_if_lost: bool
     staging: bool
@@ -73,9 +73,7 @@ class NodeConfig:
     log_format: str
     log_level: str
     # Milliseconds.
-    tick: int
-    heartbeat_ticks: int
-    election_ticks: int
+    election_timeout: int
     require_leader_within: float
     max_requests: int
     max_scans: int
@@ -97,7 +95,6 @@ class NodeConfig:
     scrub_period: int
     self_repair: bool
     drain_grace: float
-    stop_grace: float
 
 
 def _parse_path(key: str, value: object) -> Path:
@@ -126,6 +123,10 @@ def _parse_join_addresses(key: str, value: object) -> tuple[str, ...]:
 def _parse_cluster_name(key: str, value: object) -> str:
     name = parse_text(key, value)
     return parse_cluster_name(key, name) if name else ""
+
+
+def _parse_backup_priority(key: str, value: object) -> int | None:
+    return None if value == "never" else make_integer_parser(-1000, 1000)(key, value)
 
 
 def _parse_rate(key: str, value: object) -> int:
@@ -173,9 +174,8 @@ KEYS = (
     ConfigKey("cluster_name", _parse_cluster_name, "", "Name of a new cluster, the same on all its nodes.", "NAME"),
     ConfigKey("join", _parse_join_addresses, "", "Join a cluster, after `quiesce nodes add`.", "HOST:PORT,…"),
     ConfigKey("promote", parse_boolean, False, "After joining, become a voter as soon as possible.", FLAG),
-    ConfigKey("backup_priority", make_integer_parser(-1000, 1000), 0,
-        "Backups prefer the node with the highest priority.", rare=True),
-    ConfigKey("nobackup", parse_boolean, False, "Backups do not choose this node.", FLAG),
+    ConfigKey("backup_priority", _parse_backup_priority, 0,
+        "Backups prefer the node with the highest priority. With `never`, they do not choose this node.", rare=True),
     ConfigKey("await_restore", parse_boolean, False, "If there is no data, wait for `quiesce restore`.", FLAG),
     ConfigKey("exit_if_lost", parse_boolean, False,
         "If the data is lost or damaged, exit instead of waiting for a replacement.", FLAG, rare=True),
@@ -187,12 +187,11 @@ KEYS = (
     ),
     *SECURITY_KEYS,
     *LOG_KEYS,
-    ConfigKey("tick", make_duration_parser(10, 10_000), "50ms", "Length of a tick of the consensus clock.",
-        DURATION, rare=True),
-    ConfigKey("heartbeat_ticks", make_integer_parser(1, 100), 2, "Ticks between two heartbeats of the leader.",
-        rare=True),
-    ConfigKey("election_ticks", make_integer_parser(2, 1000), 20, "Ticks without a leader before an election.",
-        rare=True),
+    ConfigKey(
+        "election_timeout", make_duration_parser(200, 60_000), "1s",
+        "A node that does not hear from the leader starts an election after one to two times this duration.", DURATION,
+        rare=True,
+    ),
     ConfigKey(
         "require_leader_within", parse_seconds, "0s",
         "Exit after this time without a leader (default: continue to try).", DURATION, rare=True,
@@ -243,9 +242,8 @@ KEYS = (
     ),
     ConfigKey("self_repair", parse_boolean, True,
         "Replace a damaged or diverged store with a copy from the other nodes.", FLAG, rare=True),
-    ConfigKey("drain_grace", parse_seconds, "5s", "Time for running reads after `quiesce nodes drain`.", DURATION,
-        rare=True),
-    ConfigKey("stop_grace", parse_seconds, "5s", "Time for running calls if the node stops.", DURATION, rare=True),
+    ConfigKey("drain_grace", parse_seconds, "5s",
+        "Time for running calls to finish when an operator drains or stops the node.", DURATION, rare=True),
 )  # fmt: skip
 
 
@@ -265,7 +263,5 @@ def parse_node_config(values: Mapping[str, object]) -> NodeConfig:
         raise InvalidConfiguration(
             detail=f"advertise: {parsed['advertise']} is not this node's address in members, {members[node_id]}"
         )
-    if parsed["election_ticks"] < 10 * parsed["heartbeat_ticks"]:
-        raise InvalidConfiguration(detail="election_ticks: it must be at least ten times heartbeat_ticks")
     parsed["certificates"] = resolve_certificates_directory(parsed)
     return NodeConfig(**parsed)

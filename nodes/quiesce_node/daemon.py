@@ -117,6 +117,8 @@ _CLIENTS_GONE_S = 1.0
 _READ_METHODS = ("Get", "Lookup", "ReadRanges", "Scan", "ScanIndex", "OpenView")
 _CHANGES = "quiesce.v1.Changes"
 _CANCEL_GRACE_S = 0.5
+# A node that stops waits this long for its leadership transfer, and for the last check of its log.
+_STOP_STEP_TIMEOUT_S = 5.0
 _MIN_WORKSPACE_BYTES = 4 << 20
 _log = structlog.get_logger("node")
 
@@ -299,17 +301,16 @@ def _describe_damage(error: DamagedStore | ExceptionGroup[DamagedStore]) -> Stor
 
 def _build_consensus_options(config: NodeConfig, data: DataDirectory, watermark: Watermark) -> ConsensusOptions:
     restart = partial(restart_after_fatal_error, config, asyncio.get_running_loop())
-    return ConsensusOptions(
-        tick_ms=config.tick,
-        heartbeat_ticks=config.heartbeat_ticks,
-        election_ticks=config.election_ticks,
+    options = ConsensusOptions(
         accepts_append=watermark.admit_append,
         is_space_low=watermark.is_space_low,
         get_reserve_bytes=watermark.get_state_transfer_threshold,
         checkpoint_rate=config.checkpoint_rate,
         level=LEVEL,
         on_fatal=partial(mark_rollback_and_exit, data.path, before_exit=restart),
-    ).resize_log(config.log_retention or HOLD_BYTES * _compute_workspace_bytes(config) // FULL_WORKSPACE_BYTES)
+    )
+    log_bytes = config.log_retention or HOLD_BYTES * _compute_workspace_bytes(config) // FULL_WORKSPACE_BYTES
+    return options.with_election_timeout(config.election_timeout).resize_log(log_bytes)
 
 
 async def _wait_for_disk_reserve(config: NodeConfig, data: DataDirectory, stop: asyncio.Event) -> bool:
@@ -509,7 +510,7 @@ class RunningNode:
             consensus=self._consensus,
             leadership=self._leadership,
             serving_control=self._serving_control,
-            election_timeout_s=config.election_ticks * config.tick / 1000,
+            election_timeout_s=config.election_timeout / 1000,
         )
 
     def _create_node_service(self) -> NodeService:
@@ -519,8 +520,8 @@ class RunningNode:
             address=to_client_address(config.advertise),
             members=ClusterMembers(
                 lineage=self._identity.lineage,
-                backup_priority=config.backup_priority,
-                nobackup=config.nobackup,
+                backup_priority=config.backup_priority or 0,
+                nobackup=config.backup_priority is None,
                 consensus=self._consensus,
                 state=self._state,
                 proposals=self._proposals,
@@ -747,15 +748,15 @@ class RunningNode:
         self._serving_control.stop_serving()
         await self._set_health(False)
         await self._workers.stop()
-        await self._leadership.step_down(self._config.stop_grace, leaving=True)
+        await self._leadership.step_down(_STOP_STEP_TIMEOUT_S, leaving=True)
         # After damage, the apply may have ended, so that waiting calls would never finish.
-        grace_s = _CANCEL_GRACE_S if self._data.damage_marker.exists() else self._config.stop_grace
+        grace_s = _CANCEL_GRACE_S if self._data.damage_marker.exists() else self._config.drain_grace
         if not await self._intake.wait_until_idle(grace_s):
             _log.warning("cancelling calls that are still running", running=self._intake.calls.used)
             self._calls.cancel_reads()
         await self._server.stop(_CANCEL_GRACE_S)
         await self._peer_server.stop()
-        await self._replica_monitor.check_log_before_stop(self._config.stop_grace)
+        await self._replica_monitor.check_log_before_stop(_STOP_STEP_TIMEOUT_S)
         await self._consensus.stop()
         self._read_executor.shutdown()
         self._state.close()

@@ -112,7 +112,7 @@ def test_units_may_write_to_configured_directories(project_root: Path) -> None:
         assert of_service["ReadWritePaths"] == f"-{repository}"
         if daemon == "node":
             assert config.data.is_relative_to(f"/var/lib/{of_service['StateDirectory']}")
-            assert float(of_service["TimeoutStopSec"].removesuffix("s")) > config.drain_grace + config.stop_grace
+            assert float(of_service["TimeoutStopSec"].removesuffix("s")) > 2 * config.drain_grace
     assert ("Unit", "StartLimitIntervalSec", "0") in lines
 
 
@@ -181,7 +181,7 @@ def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -
     assert both[0].repositories == {"default": REPOSITORY}
     assert {config.repository for config in configs} == {REPOSITORY}
     # /tmp is too small for a drill.
-    assert both[0].drill_directory.parent == both[0].spool_directory.parent == Path("/var/lib/quiesce")
+    assert both[0].spool_directory.parent == Path("/var/lib/quiesce")
     assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
 
 

@@ -146,7 +146,7 @@ def drill_failed(
     Status.RESOURCE_EXHAUSTED,
     message="Not enough free space for a restore drill of snapshot {snapshot_id}: it needs {needed} in {path}, and "
     "{free} are free. Nothing was restored.",
-    remedy="Free some space, or set another `drill_directory` in the coordinator's configuration.",
+    remedy="Free some space, or set another `spool_directory` in the coordinator's configuration.",
 )
 def no_space_for_drill(*, snapshot_id: object, needed: object, path: object, free: object) -> None: ...
 

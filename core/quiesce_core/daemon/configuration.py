@@ -19,6 +19,7 @@ from quiesce.addresses import is_loopback
 from quiesce.errors import InvalidConfiguration, UnsupportedAddress
 from quiesce.text import DAY_MS, parse_size_bytes
 from quiesce.text import parse_duration_ms as parse_milliseconds
+from quiesce_core.base import event_log
 from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import is_relative_path, resolve_local_path
 
@@ -239,6 +240,21 @@ def add_config_options(keys: Sequence[ConfigKey]) -> Callable[[Callable[..., Non
         )(command)
 
     return add_options
+
+
+def warn_of_unknown_variables() -> None:
+    """Log each environment variable that has the prefix of the running daemon, but names none of its settings.
+
+    Unlike an unknown key in a file, this is not an error. The Helm values in an old recovery kit may name a setting
+    that was removed, and the cluster must still start from that kit.
+    """
+    context = click.get_current_context()
+    prefix = f"{context.auto_envvar_prefix}_"
+    known_variables = {prefix + parameter.name.upper() for parameter in context.command.params}
+    for variable in sorted(os.environ.keys() - known_variables):
+        if variable.startswith(prefix):
+            remedy = "See docs/reference/settings.md, and CHANGELOG.md for the successors of removed settings."
+            event_log.warning("ignoring an unknown setting", variable=variable, remedy=remedy)
 
 
 class _FlagOption(click.Option):

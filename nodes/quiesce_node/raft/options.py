@@ -102,6 +102,15 @@ class ConsensusOptions:
     # Called on any thread after an error that makes it unsafe to continue.
     on_fatal: Callable[[BaseException], None] = exit_with_error
 
+    def with_election_timeout(self, timeout_ms: int) -> ConsensusOptions:
+        """Return these options with another election timeout.
+
+        A shorter timeout shortens the tick, so that it still covers as many heartbeats. A longer timeout does not slow
+        the heartbeats down, because other nodes may still have the old timeout during a rolling restart.
+        """
+        tick_ms = min(self.tick_ms, timeout_ms // self.election_ticks)
+        return replace(self, tick_ms=tick_ms, election_ticks=timeout_ms // tick_ms)
+
     def resize_log(self, hold_bytes: int) -> ConsensusOptions:
         """Return these options with another `hold_bytes`. A shorter log shrinks in all its parts."""
         factor = min(1.0, hold_bytes / self.hold_bytes)

@@ -28,9 +28,6 @@ class Upgrade:
         self._cluster_ids: set[str] = set()
         cluster = field.cluster
         cluster.nodes = {node: build.daemon(daemon) for node, daemon in cluster.nodes.items()}
-        for coordinator in cluster.coordinators:
-            # Each one locks its directory.
-            coordinator.arguments += ["--drill-directory", str(coordinator.log.with_suffix(".drills"))]
         cluster.coordinators = [coordinator_build.daemon(daemon) for daemon in cluster.coordinators]
 
     def to(self, build: Build, count: int | None = None) -> None:

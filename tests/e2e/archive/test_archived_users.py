@@ -58,7 +58,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
     directory, key = tmp_path_factory.mktemp("source"), generate_key()
     (directory / "key").write_text(key)
     create_repository(str(directory / "repository"), {"test": key}, 1)
-    cluster = Cluster(directory, size=1, coordinator_options={"drill-directory": str(directory / "drills")})
+    cluster = Cluster(directory, size=1, coordinator_options={"spool-directory": str(directory / "spool")})
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))
         patch.setenv("QUIESCE_PLAIN_REPOSITORIES", str(directory / "plain"))
@@ -168,7 +168,7 @@ def test_drill_has_no_users(source: Source) -> None:
         drill = pool.submit(run_json, "drills", "run", f"--coordinator={source.cluster.coordinator_address}")
         until((directory / "drill-paused").exists, 60, "the drill has restored the end of the archive")
         try:
-            [store] = (directory / "drills").rglob("store")
+            [store] = (directory / "spool").rglob("store")
             with Client(to_client_address(require_identity(store.parent).members[1])) as client:
                 assert (
                     len(list(client.database(DATABASE).scan(class_name="Person"))),

@@ -99,7 +99,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
     alone, other = cluster.followers()
     daemon = cluster.nodes[alone]
     daemon.stop()
-    daemon.arguments.append("--nobackup")
+    daemon.arguments.append("--backup-priority=never")
     cluster.start()
     wait_until_drainable(cluster)
     leader = cluster.leader()
@@ -110,7 +110,7 @@ def test_excluded_node_is_backed_up_only_on_request(cluster: Cluster) -> None:
     assert found["node_id"] == other if leader != other else found["node_id"] != alone
     last = found["candidates"][-1]
     assert (last["node_id"], last["eligible"]) == (alone, False)
-    assert "nobackup" in last["reason"]
+    assert "`never`" in last["reason"]
     lines = quiesce(*preview, "--node", str(alone)).output.splitlines()
     assert lines[1].split()[:2] == [str(alone), "used"]
     with cluster.backups() as backups:

@@ -25,7 +25,7 @@ PEOPLE = 3_000
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     directory = tmp_path_factory.mktemp("cluster")
-    options = {"drill-directory": str(directory / "drills")}
+    options = {"spool-directory": str(directory / "spool")}
     with (
         Cluster(
             directory, node_options=STABLE_LEADER, coordinator_options=options, repositories=["damaged"]
@@ -61,7 +61,7 @@ def in_restore(cluster: Cluster, snapshot_id: str) -> str:
 
 
 def left_on_disk(cluster: Cluster) -> list[str]:
-    return [path.name for path in (cluster.directory / "drills").glob("drill-*")]
+    return [path.name for path in (cluster.directory / "spool").glob("drill-*")]
 
 
 def processes_of(directory: Path) -> list[str]:
@@ -106,7 +106,7 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     assert steps == ["choose", "start", "restore", "count", "stop", "check", "record", "clean"]
     assert [one["step"] for one in said if "step" in one][:3] == ["choose", "start", "restore"]
     assert left_on_disk(cluster) == []
-    assert processes_of(cluster.directory / "drills") == []
+    assert processes_of(cluster.directory / "spool") == []
 
     assert before_ms <= verified_ms(cluster, snapshot_id) <= time.time_ns() // 1_000_000
     # Also without a cluster.
@@ -185,10 +185,10 @@ def test_coordinator_killed_during_drill_leaves_no_files(cluster: Cluster, tmp_p
     drill_id = in_restore(cluster, snapshot_id)
     until(held.exists, 60, "the drill has restored the snapshot")
     assert left_on_disk(cluster)
-    assert processes_of(cluster.directory / "drills")
+    assert processes_of(cluster.directory / "spool")
     cluster.coordinator.kill()
     # Before anybody has cleaned up: the system ends it.
-    until(lambda: not processes_of(cluster.directory / "drills"), 10, "the node has gone with its coordinator")
+    until(lambda: not processes_of(cluster.directory / "spool"), 10, "the node has gone with its coordinator")
     assert left_on_disk(cluster), "the drill had ended before: the test shows nothing"
     cluster.coordinator.start()
     until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)
@@ -201,6 +201,6 @@ def test_coordinator_stopped_during_drill_cleans_up(cluster: Cluster) -> None:
     drill_id = in_restore(cluster, backup(cluster))
     assert cluster.coordinator.stop() == 0
     assert left_on_disk(cluster) == []
-    assert processes_of(cluster.directory / "drills") == []
+    assert processes_of(cluster.directory / "spool") == []
     cluster.coordinator.start()
     until(lambda: outcome_of(cluster, drill_id) == "succeeded", 60, "the drill is repeated", every_s=0.5)

@@ -58,7 +58,7 @@ def test_a_port_in_use_is_found_before_anything_is_written(start):
 @pytest.mark.parametrize(
     ("arguments", "new", "words"),
     [
-        (["--election-ticks=3"], True, "election_ticks"),
+        (["--election-timeout=3ms"], True, "election_timeout"),
         (["--config=/nowhere/node.toml"], True, "/nowhere/node.toml"),
         ([], False, "members: it is missing"),
     ],
@@ -68,6 +68,16 @@ def test_a_wrong_configuration_names_the_key(start, arguments, new, words):
     assert daemon.wait_for_failure() is InvalidConfiguration
     assert words in daemon.tail()
     assert not start.data.exists()
+
+
+def test_variable_of_a_removed_setting_is_reported_but_does_not_stop_the_node(start, monkeypatch):
+    # The Helm values in an old recovery kit may set it.
+    monkeypatch.setenv("QUIESCE_NODE_ELECTION_TICKS", "80")
+    monkeypatch.setenv("QUIESCE_NODE_REQUIRE_LEADER_WITHIN", "1ms")
+    daemon = start()
+    assert daemon.wait_for_failure() is reasons.peers_unreachable
+    assert "QUIESCE_NODE_ELECTION_TICKS" in daemon.log.read_text()
+    assert "QUIESCE_NODE_REQUIRE_LEADER_WITHIN" not in daemon.log.read_text()
 
 
 def test_start_with_unreachable_peers(start):

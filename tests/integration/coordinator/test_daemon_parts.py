@@ -28,7 +28,6 @@ async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeyp
         "repository": here,
         "repositories": f"offsite={there}",
         "spool_directory": str(tmp_path / "spool"),
-        "drill_directory": str(tmp_path / "drills"),
     }
     coordinator = daemon.RunningCoordinator(parse_coordinator_config(settings), client, Heartbeats({}))
     running = asyncio.create_task(coordinator.run(stop, None))

@@ -87,7 +87,7 @@ class CrashInjector:
         self._file = scratch / "reached"
         # It runs only where a case needs it.
         field.cluster.coordinators[1].stop()
-        self._keeping = MaintenanceCrashes(field, scratch / "drills")
+        self._keeping = MaintenanceCrashes(field, scratch)
         self._archive = ArchiveCrashes(field, self._file)
         self._recoveries = RecoveryCrashes(field, self._file, self._archive.turn_on)
 

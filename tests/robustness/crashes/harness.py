@@ -47,12 +47,10 @@ class CrashHarness:
             directory,
             coordinators=coordinators,
             node_options={"change-log-limit": str(CHANGE_LOG_BYTES)} if small_change_log else {},
-            coordinator_options={
-                "lease": f"{LEASE_S:g}s",
-                "stall-timeout": "30s",
-                "drill-directory": str(directory / "drills"),
-            },
+            coordinator_options={"lease": f"{LEASE_S:g}s", "stall-timeout": "30s"},
         )
+        for number, coordinator in enumerate(self.cluster.coordinators):
+            coordinator.arguments += ["--spool-directory", str(directory / f"spool-{number}")]
         if prefer:
             self.cluster.nodes[prefer].arguments += ["--backup-priority", "10"]
         self.writers: list[RecordingWriter] = []

@@ -19,7 +19,7 @@ DRILL_S = 120.0
 
 
 class MaintenanceCrashes:
-    """See the module. `scratch` is the directory of the coordinator's drills."""
+    """See the module. `scratch` contains the spool directories of the coordinators."""
 
     def __init__(self, field: CrashHarness, scratch: Path) -> None:
         self._field = field
@@ -99,7 +99,7 @@ class MaintenanceCrashes:
         return not self._left()
 
     def _left(self) -> list[Path]:
-        return list(self._scratch.glob("drill-*"))
+        return list(self._scratch.glob("spool-*/drill-*"))
 
     def _dead(self, point: str) -> None:
         self._field.dead(self._field.cluster.coordinator, point)

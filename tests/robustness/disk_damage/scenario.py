@@ -60,8 +60,6 @@ _TIMEOUT_S = 15
 _POLL_S = 0.1
 _DAMAGE_ATTEMPTS = 10
 _LOST_LOG_ERRORS = (reasons.damaged_log, reasons.log_rolled_back)
-# Idle nodes spend much of their processor time on ticks. Heartbeats and elections have the shipped intervals.
-_NODE_OPTIONS = {"tick": "100ms", "heartbeat-ticks": "1", "election-ticks": "10"}
 
 
 class Outcome(StrEnum):

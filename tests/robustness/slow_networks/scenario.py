@@ -45,8 +45,8 @@ _PRIMARY = "primary"
 _COPY = "copy"
 _OPERATION_TIMEOUT_S = 90
 _CLUSTER_OPERATIONS = (Operation.ARCHIVE, Operation.FULL_BACKUP, Operation.INCREMENTAL_BACKUP, Operation.POLICY_COPY)
-# Idle nodes spend much of their processor time on ticks and heartbeats. An election needs 5 to 10 s without a leader.
-_NODE_OPTIONS = {"tick": "500ms", "heartbeat-ticks": "1", "election-ticks": "10"}
+# An election needs 5 to 10 s without a leader.
+_NODE_OPTIONS = {"election-timeout": "5s"}
 # Each chunk wakes the proxy and its client. This is still far below the silence timeout.
 _LINK_CHUNK_S = 0.04
 

@@ -74,7 +74,7 @@ class Reader:
             "XDG_CONFIG_HOME": str(directory / "config"),
             "QUIESCE_CLUSTER": ",".join(f"127.0.0.1:{first + node}" for node in (1, 2, 3)),
             "QUIESCE_COORDINATOR": f"127.0.0.1:{first}",
-            "QUIESCE_NODE_ELECTION_TICKS": STABLE_LEADER["election-ticks"],
+            "QUIESCE_NODE_ELECTION_TIMEOUT": STABLE_LEADER["election-timeout"],
         }
 
     def follow(self, name: str) -> None:

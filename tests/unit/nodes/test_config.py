@@ -20,6 +20,7 @@ from quiesce_node.membership.addresses import (
     find_unreplicated_addresses,
     resolve_initial_members,
 )
+from quiesce_node.raft.options import ConsensusOptions
 from tests.support.errors import raises_error
 from tests.support.sampling import sample
 
@@ -61,15 +62,21 @@ def test_every_key_is_a_field_and_is_documented():
         ("cluster_name", "a b"),
         ("log_level", "loud"),
         ("await_restore", "perhaps"),
-        ("tick", "0ms"),
-        ("election_ticks", 5),
-        ("stop_grace", "soon"),
+        ("election_timeout", "10ms"),
+        ("backup_priority", "seldom"),
         ("drain_grace", "nan"),
     ],
 )
 def test_invalid_value_error_names_its_key(key, value):
     with pytest.raises(InvalidConfiguration, match=key):
         parse_node_config({**MINIMAL, key: value})
+
+
+@pytest.mark.parametrize("timeout_ms", [200, 219, 999, 1_000, 1_049, 60_000])
+def test_election_timeout_covers_ten_heartbeats_and_never_slows_them_down(timeout_ms):
+    options = ConsensusOptions().with_election_timeout(timeout_ms)
+    assert options.election_ticks * options.tick_ms == pytest.approx(timeout_ms, rel=0.05)
+    assert options.heartbeat_ticks * options.tick_ms <= min(timeout_ms / 10, 100)
 
 
 def test_join_addresses_are_parsed():

@@ -129,7 +129,7 @@ def rank_candidates(survey: ClusterSurvey, criteria: ReplicaCriteria) -> list[Re
 
     A good replica has not failed in this job, is not the leader, and its last backup did not fail. Among those the
     order is by backup priority, then by the number of long reads, then by lag, and the node of the previous backup
-    comes last. A node with `nobackup` is used only if the request names it.
+    comes last. A node with the priority `never` is used only if the request names it.
 
     If no replica can be drained, or the request forbids it, the replica keeps serving. A replica that has failed in
     this job may then be used again, because it may be the only one left.
@@ -225,7 +225,7 @@ def _find_exclusion_reason(replica: ReplicaStatus, criteria: ReplicaCriteria) ->
     if replica.node_id in criteria.tried:
         return "has failed in this backup"
     if replica.nobackup and criteria.node_id != replica.node_id:
-        return "has `nobackup` in its configuration"
+        return "has the backup_priority `never`"
     return ""
 
 

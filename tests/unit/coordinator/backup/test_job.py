@@ -84,7 +84,7 @@ def test_chooses_best_replica(survey: ClusterSurvey, arguments: dict[str, object
             cluster(n1={"nobackup": True}, n2={"nobackup": True}, n3={"nobackup": True}),
             {},
             ClusterDegraded,
-            "node 3 has `nobackup`",
+            "node 3 has the backup_priority `never`",
         ),
         (cluster(n2={"serving": False}, n3={"serving": False}), {}, ClusterDegraded, "only one that serves"),
         (
@@ -114,7 +114,7 @@ def test_choice_explains_reason() -> None:
     assert [(one.node_id, one.eligible, one.is_leader, one.reason) for one in found] == [
         (2, True, False, behind),
         (1, True, True, "leads; another node would become the leader first"),
-        (3, False, False, "has `nobackup` in its configuration"),
+        (3, False, False, "has the backup_priority `never`"),
     ]
 
 
@@ -153,7 +153,7 @@ def test_a_healthy_cluster_drains_the_replica() -> None:
 
 
 def test_choice_fails_if_no_eligible_replica_serves() -> None:
-    with pytest.raises(ClusterDegraded, match="node 1 has `nobackup`"):
+    with pytest.raises(ClusterDegraded, match="node 1 has the backup_priority `never`"):
         choose_replica(
             ClusterSurvey("c", 1, (ReplicaStatus(1, healthy=True, serving=True, nobackup=True),)), ReplicaCriteria()
         )

@@ -24,7 +24,7 @@ from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_FAILED, JOB_STATE_
 from quiesce.v1.node_pb2 import RestoreProgress
 from quiesce_coordinator.cluster_state.documents import StoredDocument
 from quiesce_coordinator.cluster_state.job_store import is_running
-from quiesce_coordinator.config import get_default_drill_directory
+from quiesce_coordinator.config import parse_coordinator_config
 from quiesce_coordinator.jobs.drill.drill import (
     ARCHIVE_STEPS,
     DrillStep,
@@ -360,8 +360,10 @@ def test_symlinked_scratch_directory_is_rejected(tmp_path: Path) -> None:
 
 
 def test_coordinators_on_one_machine_use_separate_directories() -> None:
-    assert get_default_drill_directory("127.0.0.1:7100") != get_default_drill_directory("127.0.0.1:7200")
-    assert str(os.geteuid()) in get_default_drill_directory("[::1]:7100").name
+    first = parse_coordinator_config({"listen": "[::1]:7100"}).spool_directory
+    second = parse_coordinator_config({"listen": "[::1]:7200"}).spool_directory
+    assert first != second
+    assert str(os.geteuid()) in first.name
 
 
 @in_virtual_time

@@ -125,7 +125,7 @@ def test_data_directories_use_same_address_parser(tmp_path: Path, monkeypatch: p
     assert run(["restore", "latest", "--repository=/srv/b", "--data=s3://bucket/x"]) == UnsupportedAddress.exit_code
     with pytest.raises(InvalidConfiguration, match=r"data: .*s3"):
         parse_node_config({"node_id": "1", "data": "s3://bucket/x"})
-    for key in ("repository", "drill_directory", "spool_directory"):
+    for key in ("repository", "spool_directory"):
         with pytest.raises(InvalidConfiguration, match=rf"{key}: .*ftp"):
             parse_coordinator_config({key: "ftp://bucket/x"})
     assert not list(tmp_path.iterdir())

@@ -10,7 +10,7 @@ import click
 
 from quiesce_coordinator.config import KEYS, parse_coordinator_config
 from quiesce_core.daemon import speed_up_imports
-from quiesce_core.daemon.configuration import add_config_options
+from quiesce_core.daemon.configuration import add_config_options, warn_of_unknown_variables
 
 _NICE = 10
 
@@ -30,4 +30,5 @@ def start_coordinator(**values: Any) -> None:
     # On a machine with a node, the node's clients come first. The child processes inherit this.
     os.nice(_NICE)
     configure_logs(log_format=settings.log_format, level=settings.log_level)
+    warn_of_unknown_variables()
     run_daemon_process(partial(serve, settings), settings.certificates, settings.key_file, insecure=settings.insecure)

@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from quiesce_core.daemon import speed_up_imports
-from quiesce_core.daemon.configuration import add_config_options
-from quiesce_node.config import KEYS, NodeConfig, parse_node_config
+from quiesce_core.daemon.configuration import add_config_options, warn_of_unknown_variables
+from quiesce_node.config import KEYS, parse_node_config
 
 _SWITCH_INTERVAL_S = 0.0005
 
@@ -24,11 +24,7 @@ def start_node(**values: Any) -> None:
 
     A new node also needs --members and --cluster-name, or --join.
     """
-    run_node(parse_node_config(values))
-
-
-def run_node(config: NodeConfig) -> None:
-    """Run the daemon in this process. It raises the errors of `run_daemon`."""
+    config = parse_node_config(values)
     with speed_up_imports():
         import uvloop
 
@@ -38,6 +34,7 @@ def run_node(config: NodeConfig) -> None:
 
     config = adopt_successor_id(config)
     configure_logs(log_format=config.log_format, level=config.log_level, node=config.node_id)
+    warn_of_unknown_variables()
     # With a short interval, threads that scan or apply return the interpreter lock to the event loop sooner. With two
     # scans running, this doubled the number of point reads and halved their p50 latency.
     sys.setswitchinterval(_SWITCH_INTERVAL_S)

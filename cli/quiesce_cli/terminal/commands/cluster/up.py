@@ -428,7 +428,6 @@ def build_daemon_commands(
         "coordinator",
         *("--listen", layout.coordinator, "--cluster", cluster_addresses, "--repository", layout.repository),
         *(["--repositories", ",".join(map("=".join, layout.repositories.items()))] if layout.repositories else []),
-        *("--drill-directory", str(directory / "drills")),
         *("--spool-directory", str(directory / "spool")),
         *build_shared_arguments(COORDINATOR, 0),
     ]
