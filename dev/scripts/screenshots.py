@@ -91,7 +91,7 @@ def main(minutes: float) -> None:
         run("policies create nightly --every 1d --continuous 7d")
         write_for(40 * minutes)
         run("policies run nightly --wait")
-        run("drills run --policy nightly")
+        run("drill --policy nightly")
         write_for(20 * minutes)
 
         page = playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"]).new_page()

@@ -18,7 +18,7 @@ from quiesce.text import (
     format_time_of_day,
 )
 from quiesce.v1.database_pb2 import IndexDefinition
-from quiesce.v1.job_pb2 import Job, JobEvent
+from quiesce.v1.job_pb2 import JOB_KIND_DRILL, Job, JobEvent
 from quiesce.v1.node_pb2 import RepositoryWait, RestoreProgress, RestoreStep
 from quiesce.v1.snapshot_pb2 import SnapshotSummary
 from quiesce_cli.json_forms import format_enum
@@ -131,11 +131,17 @@ def format_job_problems(job: Job) -> str:
     return "; ".join(parts)
 
 
+def format_job_duration(job: Job) -> str:
+    """Return how long a job took, or a dash while it runs."""
+    return format_duration((job.ended_ms - job.started_ms) / 1000) if job.ended_ms else "-"
+
+
 def format_job(job: Job) -> str:
     """Return a job as text: its properties, its problems and its steps."""
     backup = job.backup
+    title = "Drill" if job.kind == JOB_KIND_DRILL else "Backup"
     lines = {
-        "Backup": f"{job.id}, {format_enum(job, 'state')}",
+        title: f"{job.id}, {format_enum(job, 'state')}",
         "Policy": job.policy,
         "Node": backup.node_id,
         "Drained": backup.drain_reason and format_drain_decision(backup.drained, backup.drain_reason),

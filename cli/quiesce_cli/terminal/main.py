@@ -14,6 +14,7 @@ import click
 from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
+from quiesce_cli.terminal.habits import add_habit_hint
 from quiesce_cli.terminal.options import AddressOption, build_context_option, build_help_all_option, build_output_option
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base import event_log
@@ -30,7 +31,7 @@ _COMMANDS = {
     "backup": ("commands.backups.backup:run_backup", "Back up the cluster now, while it serves."),
     "snapshots": (
         "commands.backups.snapshots:snapshots_group",
-        "List, verify, diff, save, pin, forget, prune snapshots.",
+        "List, show, diff, save, pin, forget, prune snapshots.",
     ),
     "restore": ("commands.backups.restore:restore_snapshot", "Create a new cluster from a backup; fail over to it."),
     "standby": ("commands.cluster.standby:standby_group", "Create a new cluster from a backup; fail over to it."),
@@ -39,8 +40,8 @@ _COMMANDS = {
     "undo": ("commands.backups.undo:undo_statement", "Find a statement, and revert it."),
     "console": ("console.command:run_console", "Run SQL on the cluster, or on a snapshot."),
     "policies": ("commands.backups.policies:policies_group", "Schedule backups, and set their retention."),
-    "jobs": ("commands.backups.backup:jobs_group", "List, watch and cancel backups and recoveries."),
-    "drills": ("commands.backups.drills:drills_group", "Test that snapshots can be restored."),
+    "jobs": ("commands.backups.backup:jobs_group", "Watch backups, recoveries and drills, or cancel a job."),
+    "drill": ("commands.backups.drills:run_drill", "Test that a snapshot can be restored."),
     "repository": (
         "commands.backups.repository:repository_group",
         "Check, repair and copy backups; keys, recovery kit.",
@@ -187,13 +188,14 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         outcome = cli.main(arguments, prog_name="quiesce", obj=output, standalone_mode=False)
     except click.ClickException as error:
+        failure = add_habit_hint(error, sys.argv[1:] if arguments is None else arguments)
         if output.json:
-            output.print_json_error("USAGE", error.format_message(), error.exit_code)
+            output.print_json_error("USAGE", failure.format_message(), failure.exit_code)
         else:
             usage_text = io.StringIO()
-            error.show(usage_text)
+            failure.show(usage_text)
             output.print_message(usage_text.getvalue().rstrip("\n"))
-        return error.exit_code
+        return failure.exit_code
     except (KeyboardInterrupt, click.Abort):
         return 130
     except Exception as error:

@@ -131,6 +131,37 @@ coordinator_repository_option = click.option(
 )
 
 
+_HAS_KEY_FILE_KEY = "quiesce.has_key_file"
+
+
+def _use_key_file(ctx: click.Context, _param: click.Parameter, path: Path | None) -> None:
+    if path is None or ctx.resilient_parsing:
+        return
+    from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE
+
+    # As in a daemon, the variable also reaches child processes, and makes the command refuse a plain repository.
+    os.environ[KEY_FILE_VARIABLE] = str(path.absolute())
+    ctx.meta[_HAS_KEY_FILE_KEY] = True
+
+
+# For a command that opens a repository by its address.
+key_file_option = partial(
+    click.option,
+    "--key-file",
+    "repository_key_file",
+    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    expose_value=False,
+    callback=_use_key_file,
+    help="Key or recovery kit (default: QUIESCE_KEY_FILE).",
+)
+
+
+def refuse_unused_key_file(requirement: str = "the address of a repository") -> None:
+    """Refuse `--key-file` if the command opens no repository itself. Its success would suggest that the key works."""
+    if _HAS_KEY_FILE_KEY in click.get_current_context().meta:
+        raise click.UsageError(f"--key-file needs {requirement}, because the daemons use their own keys.")
+
+
 def _parse_utc_time(text: str) -> str:
     from quiesce_core.base.paths import normalize_utc_time
 

@@ -21,7 +21,7 @@ from quiesce.reasons.declaration import row
     OutsideRecoveryWindow,
     Status.NOT_FOUND,
     message="Repository {repository} cannot restore {target}: {detail}.",
-    remedy="To find the recovery window, see `quiesce repository window --help`.",
+    remedy="To find the recovery window, see `quiesce status --help`.",
 )
 def outside_recovery_window(*, repository: object, target: object, detail: object) -> None: ...
 

@@ -155,6 +155,6 @@ def no_space_for_drill(*, snapshot_id: object, needed: object, path: object, fre
     DrillRunning,
     Status.FAILED_PRECONDITION,
     message="Restore drill {drill_id} of snapshot {snapshot_id} is running. Only one restore drill can run at a time.",
-    remedy="`quiesce drills list` shows it.",
+    remedy="`quiesce jobs list --kind drill` shows it.",
 )
 def drill_running(*, drill_id: object, snapshot_id: object) -> None: ...

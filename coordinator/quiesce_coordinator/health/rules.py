@@ -554,7 +554,7 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
 
 def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
     name, drills = policy.spec.name, policy.drills
-    command = f"quiesce drills run --policy {name}"
+    command = f"quiesce drill --policy {name}"
     verified_ms = drills.last_success_ms if drills else 0
     if drills is not None and drills.table.failures:
         repository = policy.repositories[0]

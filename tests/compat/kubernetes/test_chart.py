@@ -175,7 +175,7 @@ def test_installation_backs_up_and_needs_the_registry_password(box: Box) -> None
     assert len(set(list_machines(box, "quiesce-node").values())) == 3
     with check_writes(box):
         back_up(box)
-        box.run(f"{QUIESCE} drills run")
+        box.run(f"{QUIESCE} drill")
     box.run("kubectl rollout status deployment quiesce-web")
 
 

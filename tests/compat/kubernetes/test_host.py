@@ -58,7 +58,7 @@ def test_package_installs_restarts_upgrades_and_is_removed(host: Box) -> None:
     """)
     check_serves_and_backs_up(host)
     # A drill starts a node inside the sandbox of the coordinator's unit.
-    host.run("quiesce drills run")
+    host.run("quiesce drill")
 
     host.run("systemctl kill --signal KILL --kill-whom main quiesce-node")
     host.wait_for("systemctl show --property NRestarts quiesce-node | grep =1")

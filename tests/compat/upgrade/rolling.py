@@ -15,7 +15,15 @@ from tests.robustness.crashes.harness import CrashHarness, InvariantViolated
 _SERVES_S = 90.0
 _RISES_S = 20.0
 _BACKUPS = 10
-_COMMANDS = ("nodes", "databases", "backup", "jobs", "snapshots verify latest", "drills run", "nodes transfer-leader")
+_COMMANDS = (
+    "nodes",
+    "databases",
+    "backup",
+    "jobs",
+    "repository check --snapshot latest",
+    "drill",
+    "nodes transfer-leader",
+)
 
 
 class Upgrade:

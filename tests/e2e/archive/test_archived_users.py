@@ -165,7 +165,7 @@ def test_staging_has_no_users(source: Source, tmp_path: Path) -> None:
 def test_drill_has_no_users(source: Source) -> None:
     directory = source.cluster.directory
     with ThreadPoolExecutor(1) as pool:
-        drill = pool.submit(run_json, "drills", "run", f"--coordinator={source.cluster.coordinator_address}")
+        drill = pool.submit(run_json, "drill", f"--coordinator={source.cluster.coordinator_address}")
         until((directory / "drill-paused").exists, 60, "the drill has restored the end of the archive")
         try:
             [store] = (directory / "spool").rglob("store")

@@ -145,7 +145,7 @@ def test_writes_continue_without_the_repository_and_leave_a_named_gap(archived: 
 def test_salvaged_cluster_begins_an_archive_of_its_own(archived: Cluster) -> None:
     cluster = archived
     turn_on(cluster)
-    drill = ("drills", "run", "--policy", CONTINUOUS_POLICY, "--coordinator", cluster.coordinator_address)
+    drill = ("drill", "--policy", CONTINUOUS_POLICY, "--coordinator", cluster.coordinator_address)
     assert not quiesce(*drill, timeout_s=200).code
     old_id = wait_for_report(cluster, bool, "a report").cluster_id
     node = cluster.nodes[1]

@@ -75,7 +75,7 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
         first, second = site.run_json("snapshots", "show", "latest")["id"], site.back_up()
         client.database(DATABASE).command("DELETE FROM Person WHERE number = 0")
     wait_for_site_archive(site)
-    drill = site.run_json("drills", "run", second)["drill"]
+    drill = site.run_json("drill", second)["drill"]
     assert drill["proven_from_snapshot_id"] == first
     assert drill["restored_end"]["snapshot_id"] == second
 

@@ -183,12 +183,12 @@ def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path:
         flip_bit(min(first.glob("snapshots/*")))
         shop.wait_for_conditions("error snapshot-damaged", "warning window-short")
     assert "3 records" in shop.restore("--at", "end").output
-    assert shop.try_run("repository", "window", str(first)).code == errors.ExitCode.ATTENTION
+    assert shop.try_run("status", "--repository", str(first)).code == errors.ExitCode.ATTENTION
     shop.run("repository", "repair", str(first), "--from", str(offsite))
     for path in missing:
         path.unlink()
     shop.run("repository", "copy", str(first), str(offsite))
-    assert "3 records" in shop.run_offered_restore(shop.run("repository", "window", str(offsite)))
+    assert "3 records" in shop.run_offered_restore(shop.run("status", "--repository", str(offsite)))
 
     # No check has seen this damage.
     flip_bit(newest := find_change_file(first, "c"))
@@ -263,7 +263,7 @@ def test_printed_and_recent_times_are_accepted(tmp_path: Path) -> None:
         assert shop.read_tags("--at", "0 seconds ago", "--repository", shop.address) == "a"
         # The next file of the idle cluster comes in a minute.
         assert shop.read_tags("--at", "0 seconds ago") == "a"
-        for output in (shop.run("status"), shop.run("repository", "window", shop.address)):
+        for output in (shop.run("status"), shop.run("status", "--repository", shop.address)):
             [times] = re.findall(r"Recovery window: (.*) to (.*)\.", output)
             assert [shop.read_tags("--at", text, "--repository", shop.address) for text in times] == ["", "a"]
         first_id = wait_until_restorable(shop.cluster).snapshot_id

@@ -36,11 +36,11 @@ def test_profile_reaches_backups_drills_and_copies(tmp_path: Path, monkeypatch: 
             assert run(["backup", "--repository", "broken"]) == RepositoryUnusable.exit_code
             assert run(["backup"]) == 0
             assert run(["backup", "--full"]) == 0
-            assert run(["drills", "run"]) == 0
+            assert run(["drill"]) == 0
             first_manifest, full_manifest = open_repository(first).list_snapshots()
             assert {*list_snapshot_objects(first_manifest)}.isdisjoint(list_snapshot_objects(full_manifest))
             assert all("profile" not in document.location for document in full_manifest.repositories)
             assert run(["policies", "create", "nightly", "--cron", "@midnight", "--copy-to", "offsite"]) == 0
             assert run(["policies", "run", "nightly"]) == 0
-            verify = ["snapshots", "verify", "latest", "--locks", "--repository", second]
+            verify = ["repository", "check", second, "--snapshot", "latest", "--locks"]
             until(lambda: run(verify) == 0, 60, "the copy is complete and locked")

@@ -39,8 +39,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def drills(cluster: Cluster, *arguments: str) -> Answer:
-    return quiesce("drills", *arguments, "--coordinator", cluster.coordinator_address)
+def run_drill(cluster: Cluster, *arguments: str) -> Answer:
+    return quiesce("drill", *arguments, "--coordinator", cluster.coordinator_address)
+
+
+def jobs(cluster: Cluster, *arguments: str) -> Answer:
+    return quiesce("jobs", *arguments, "--coordinator", cluster.coordinator_address)
 
 
 def policies(cluster: Cluster, *arguments: str) -> Answer:
@@ -84,9 +88,9 @@ def verified_ms(cluster: Cluster, snapshot_id: str) -> int:
 
 def outcome_of(cluster: Cluster, drill_id: str) -> str:
     """Return what a drill has come to, as far as a coordinator that was just started can tell."""
-    answer = drills(cluster, "list", "--output", "json")
+    answer = jobs(cluster, "list", "--kind=drill", "--output", "json")
     assert answer.code in (0, Unavailable.exit_code), answer.error
-    found = json.loads(answer.output)["drills"] if answer.code == 0 else []
+    found = json.loads(answer.output)["jobs"] if answer.code == 0 else []
     return next((str(one["state"]) for one in found if one["id"] == drill_id), "")
 
 
@@ -94,7 +98,7 @@ def outcome_of(cluster: Cluster, drill_id: str) -> str:
 def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None:
     snapshot_id = backup(cluster)
     before_ms = time.time_ns() // 1_000_000
-    answer = drills(cluster, "run", "--output", "json")
+    answer = run_drill(cluster, "--output", "json")
     assert answer.code == 0, answer.error
     said = [json.loads(line) for line in answer.output.splitlines()]
     found = said[-1]
@@ -112,9 +116,13 @@ def test_good_snapshot_is_verified_and_drill_cleans_up(cluster: Cluster) -> None
     # Also without a cluster.
     alone = quiesce("snapshots", "show", snapshot_id, "--repository", str(cluster.repository), "--output", "json")
     assert json.loads(alone.output)["verified_ms"] == verified_ms(cluster, snapshot_id)
-    assert json.loads(drills(cluster, "list", "--output", "json").output)["drills"][0]["id"] == found["id"]
-    assert drills(cluster, "run", "nobody").failure is UnknownSnapshot
-    assert drills(cluster, "run", "--policy", "nobody").failure is reasons.unknown_policy
+    assert json.loads(jobs(cluster, "list", "--kind=drill", "--output", "json").output)["jobs"][0]["id"] == found["id"]
+    assert found["id"] in jobs(cluster).output
+    assert "1 dangling" in jobs(cluster, "show", found["id"]).output
+    assert "1 dangling" in jobs(cluster, "show", "--watch", found["id"]).output
+    assert "cannot be cancelled" in jobs(cluster, "cancel", found["id"]).error
+    assert run_drill(cluster, "nobody").failure is UnknownSnapshot
+    assert run_drill(cluster, "--policy", "nobody").failure is reasons.unknown_policy
 
 
 @pytest.mark.promise("P8", fault="a pack is damaged")
@@ -123,7 +131,7 @@ def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
 ) -> None:
     repository = cluster.directory / "damaged"
     snapshot_id = backup(cluster, "damaged")
-    whole = drills(cluster, "run", snapshot_id, "--repository", "damaged")
+    whole = run_drill(cluster, snapshot_id, "--repository", "damaged")
     assert whole.code == 0, whole.error
     [pack, *_] = sorted(repository.glob("packs/*/*.pack"))
     content = bytearray(pack.read_bytes())
@@ -131,7 +139,7 @@ def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
     pack.chmod(0o644)
     pack.write_bytes(content)
 
-    answer = drills(cluster, "run", snapshot_id, "--repository", "damaged", "--output", "json")
+    answer = run_drill(cluster, snapshot_id, "--repository", "damaged", "--output", "json")
     assert answer.failure is DamagedObject, answer.error
     error = json.loads(answer.error.splitlines()[-1])
     assert error["fields"]["object"] == str(pack.relative_to(repository))
@@ -144,7 +152,7 @@ def test_corrupt_pack_is_named_and_snapshot_becomes_unverified(
 def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> None:
     assert policies(cluster, "create", "nightly", "--cron", "0 2 1 1 *", "--drill-cron", "0 5 1 1 *").code == 0
     try:
-        early = drills(cluster, "run", "--policy", "nightly")
+        early = run_drill(cluster, "--policy", "nightly")
         assert early.failure is UnknownSnapshot, early.error
         assert policies(cluster, "run", "nightly").code == 0
 
@@ -153,7 +161,7 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
 
         until(lambda: shown()["last_success_ms"], 60, "the policy has a snapshot", every_s=0.5)
         assert shown()["verified_age_ms"] is None
-        done = drills(cluster, "run", "--policy", "nightly", "--output", "json")
+        done = run_drill(cluster, "--policy", "nightly", "--output", "json")
         assert done.code == 0, done.error
         until(lambda: shown()["last_verified_ms"], 20, "the policy knows", every_s=0.2)
         found = shown()
@@ -164,11 +172,11 @@ def test_policy_reports_verification_age_and_raises_alarm(cluster: Cluster) -> N
         snapshot_id = json.loads(done.output.splitlines()[-1])["snapshot_id"]
         manifest = cluster.repository / "snapshots" / f"{snapshot_id}.manifest"
         aside = manifest.rename(manifest.with_name(".aside"))
-        assert drills(cluster, "run", "--policy", "nightly").failure is UnknownSnapshot
+        assert run_drill(cluster, "--policy", "nightly").failure is UnknownSnapshot
         until(lambda: shown()["alarm"], 20, "the alarm", every_s=0.2)
         assert "no snapshot" in json.dumps(shown()["drill"])
         aside.rename(manifest)
-        assert drills(cluster, "run", "--policy", "nightly").code == 0
+        assert run_drill(cluster, "--policy", "nightly").code == 0
         until(lambda: not shown()["alarm"], 20, "the end of the alarm", every_s=0.2)
     finally:
         policies(cluster, "delete", "nightly", "--yes")

@@ -142,5 +142,5 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
     here, there = (open_repository(cluster.directory / name) for name in ("fresh", "offsite"))
     assert [one.snapshot_id for one in there.list_snapshots()] == [one.snapshot_id for one in here.list_snapshots()]
     address = ("--coordinator", cluster.coordinator_address)
-    assert quiesce("snapshots", "verify", "latest", "--repository", "offsite", *address).code == 0
+    assert quiesce("repository", "check", "offsite", "--snapshot", "latest", *address).code == 0
     policies(cluster, "delete", "daily", "--yes")

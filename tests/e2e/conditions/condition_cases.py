@@ -124,7 +124,7 @@ def get_local_repository(site: Production) -> Path:
 def verify_policy(site: Production) -> None:
     """Give the policy of the site a snapshot, its copy, and a test restore."""
     site.back_up()
-    site.run("drills", "run", "--policy", POLICY)
+    site.run("drill", "--policy", POLICY)
 
 
 def fill_disk(directory: Path, *, leave_fraction: float) -> Path:
@@ -802,7 +802,7 @@ def damage_snapshot(site: Production) -> Case:
     packs = {file: file.read_bytes() for file in (get_local_repository(site) / "packs").rglob("*") if file.is_file()}
     for file, content in packs.items():
         file.write_bytes(bytes(len(content)))
-    assert site.try_run("drills", "run", "--policy", _EXTRA_POLICY).code
+    assert site.try_run("drill", "--policy", _EXTRA_POLICY).code
     condition = yield
     for command in (*find_commands(condition.remedy), condition.command):
         run_printed(site, command)
@@ -893,7 +893,7 @@ def damage_base_of_delta(site: Production) -> Case:
         pack.write_bytes(pack.read_bytes()[:100].ljust(pack.stat().st_size, b"x"))
         client.database("deltas").write([delete(first_rid)])
         snapshot_id = site.run_json("backup", "--repository", LOCAL)["snapshot"]["id"]
-        site.run("snapshots", "verify", snapshot_id, "--repository", LOCAL)
+        site.run("repository", "check", LOCAL, "--snapshot", snapshot_id)
         condition = yield
         assert "--from" in condition.remedy
         site.run(*shlex.split(condition.command)[1:], "--from", str(copy), QUIESCE_KEY_FILE=key_file)

@@ -121,7 +121,7 @@ def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag:
 def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:
     cluster.run(cluster.command, "databases", "create", "library")
     cluster.run(cluster.command, "backup")
-    cluster.run(cluster.command, "drills", "run")
+    cluster.run(cluster.command, "drill")
     restore = ("restore", "latest", "--repository", "cluster/repository", "--data", "restored")
     assert "Restored" in cluster.run(cluster.command, *restore)
 

@@ -127,8 +127,6 @@ def test_next_snapshot_uploads_the_change_and_a_drill_proves_it(
     assert 10 * second.bytes_uploaded < first.bytes_uploaded
 
     assert not second.verified_ms
-    site.run(
-        "drills", "run", second.id, "--assert", f"{database}:SELECT count(*) = 1 FROM Person WHERE name = 'changed'"
-    )
+    site.run("drill", second.id, "--assert", f"{database}:SELECT count(*) = 1 FROM Person WHERE name = 'changed'")
     with site.snapshots() as snapshots:
         assert snapshots.get(second.id).proto.summary.verified_ms

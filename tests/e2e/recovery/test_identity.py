@@ -169,7 +169,7 @@ def test_successive_cluster_ids_share_configuration_and_coordinator(tmp_path: Pa
         assert back_up(cluster) == find_snapshot(repository, "latest").snapshot_id
         assert len(find_snapshot(repository, "latest").ancestors) == 2
         run(cluster, *shlex.split(hand_over), "--yes")
-        run(cluster, "drills", "run")
+        run(cluster, "drill")
 
 
 @pytest.mark.long

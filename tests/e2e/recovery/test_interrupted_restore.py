@@ -339,8 +339,8 @@ def test_readers_of_a_snapshot_outlast_an_outage_and_say_so(
         coordinator = f"--coordinator={cluster.coordinator_address}"
         readers = [
             ["recover", "s1", "--database=people", "--as=copy", "--yes"],
-            ["snapshots", "verify", "s1"],
-            ["drills", "run", "s1"],
+            ["repository", "check", "--snapshot", "s1"],
+            ["drill", "s1"],
             ["export", "people", str(tmp_path / "people.json"), "--snapshot=s1"],
         ]
         with source.proxy.failing(Fault.UNAVAILABLE, "GET", "/packs/"):

@@ -172,21 +172,21 @@ def test_drills_check_the_assertions_of_their_policy(production: Production) -> 
     site, operator = production, create_token(production, "olga", "operator")
     has_people = f"--assert={DATABASE}:SELECT count(*) > 0 FROM Person"
     refused(site.try_run("policies", "update", POLICY, has_people, **operator), NotAllowed, "read")
-    refused(site.try_run("drills", "run", has_people, **operator), NotAllowed, "read")
+    refused(site.try_run("drill", has_people, **operator), NotAllowed, "read")
     site.run("policies", "update", POLICY, has_people)
     site.run("policies", "update", POLICY, "--keep-last", "4", **operator)
     site.back_up()
-    assert "assert" in [part["step"] for part in site.run_json("drills", "run", "--policy", POLICY)["drill"]["parts"]]
+    assert "assert" in [part["step"] for part in site.run_json("drill", "--policy", POLICY)["drill"]["parts"]]
 
     with site.connect_application() as client:
         client.database(DATABASE).command("DELETE FROM Person")
     site.restart()
     snapshot_id = site.back_up()
-    refused(site.try_run("drills", "run", "--policy", POLICY, **operator), reasons.drill_failed, "it is false")
+    refused(site.try_run("drill", "--policy", POLICY, **operator), reasons.drill_failed, "it is false")
     until(lambda: "ALARM" in site.run("policies"), 30, "the policy raises its alarm")
     assert "Verified: never" in " ".join(site.run("snapshots", "show", snapshot_id).split())
 
     queries = ("name.asInteger() + name.charAt(name) > 0 FROM Person", "name FROM Person", "true FROM V")
-    answer = site.try_run("drills", "run", *(f"--assert=people:SELECT {query}" for query in queries))
+    answer = site.try_run("drill", *(f"--assert=people:SELECT {query}" for query in queries))
     refused(answer, reasons.drill_failed, "3 of 3 assertions")
-    assert "Person 0" not in answer.error + site.run("drills", "--output", "json", **operator)
+    assert "Person 0" not in answer.error + site.run("jobs", "list", "--kind=drill", "--output", "json", **operator)

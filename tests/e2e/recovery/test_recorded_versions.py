@@ -30,7 +30,7 @@ def check_policy_and_new_backup(cluster: Cluster) -> None:
     old_id = open_repository(cluster.repository).list_snapshots()[0].snapshot_id
     assert "Drained" in quiesce("snapshots", "show", old_id, coordinator).output
     snapshot_id = back_up(cluster)
-    answer = quiesce("snapshots", "verify", snapshot_id, coordinator)
+    answer = quiesce("repository", "check", "--snapshot", snapshot_id, coordinator)
     assert answer.code == 0, answer.error
     manifest = open_repository(cluster.repository).read_manifest(snapshot_id)
     assert "nightly" in [policy.name for policy in manifest.policies or []]

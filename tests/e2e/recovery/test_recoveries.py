@@ -96,7 +96,7 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
         later_id, recovered = site.back_up(), contents(client, "orders")
         site.run("recover", later_id, "--database", "orders", "--as", "again", "--yes")
         assert contents(client, "again") == recovered
-        site.run("drills", "run")
+        site.run("drill")
         assert first["id"] in site.run("jobs")
         assert "succeeded" in site.run("jobs", "show", first["id"])
         assert "Recovered 20 records" in site.run("jobs", "show", "--watch", first["id"])

@@ -149,7 +149,7 @@ def test_no_output_has_a_hash_from_the_snapshot(source: Source, tmp_path: Path) 
     secrets = (ada.password_hash.rpartition("$")[2], hash_token(source.tokens["kept"]))
     coordinator = f"--coordinator={cluster.coordinator_address}"
     outputs = [
-        run_json("drills", "run", "latest", coordinator),
+        run_json("drill", "latest", coordinator),
         run_json("snapshots", "show", "latest", coordinator),
         run_json("jobs", coordinator),
     ]

@@ -39,7 +39,7 @@ def check_recovered_cluster(production: Production, *host_numbers: int) -> None:
     production.restart()
     expected = write_and_back_up(production, 201, *host_numbers)
     assert all(daemon.running for daemon in production.daemons)
-    production.run("snapshots", "verify", "latest")
+    production.run("repository", "check", "--snapshot", "latest")
     # The old kit again, and `latest` across two lives of the cluster.
     options = f"--repository {production.repository}"
     assert "offsite" not in recover_site(production, expected, *host_numbers, options=options)

@@ -60,7 +60,7 @@ def test_records_are_written_backed_up_and_restored_in_a_drill(cluster: Cluster)
         backups.create().wait()
     with cluster.snapshots() as snapshots:
         assert [found.records for found in snapshots.list()] == [1]
-    assert run(["drills", "run", "latest", "--coordinator", cluster.coordinator_address]) == 0
+    assert run(["drill", "latest", "--coordinator", cluster.coordinator_address]) == 0
 
 
 def refused_with(cluster: Cluster, ca: str | Path, reason: str) -> bool:

@@ -70,7 +70,7 @@ def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> 
         [earlier] = read_report(cluster).archive.earlier
         assert earlier.periods[-1].end_ms < parse_target(unprotected).time_ms
         assert new.read_tags("--at", format_exact_time(earlier.periods[-1].end_ms)) == "a"
-        assert f"promoted from {old_id}" in new.run("repository", "window", old.address)
+        assert f"promoted from {old_id}" in new.run("status", "--repository", old.address)
 
         cluster.kill()
         lost = format_exact_time(clock_ms())

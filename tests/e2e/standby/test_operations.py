@@ -78,7 +78,7 @@ def check_refusals(site: Production, context: str, primary_id: str) -> None:
         f"policies update {POLICY} --keep-last 1",
         f"policies run {POLICY} --wait",
         f"snapshots delete {snapshot_id} --force --yes",
-        "drills run",
+        "drill",
         "backup",
     ):
         answer = site.try_run("--context", context, *command.split())
@@ -102,7 +102,7 @@ def test_commands_before_and_after_the_loss_of_the_first_site(
     site.run("undo", statement_id, "--yes")
     assert site.run_json("backup")["snapshot"]["id"] in site.run("snapshots")
     site.run("console", "--snapshot", "latest", "--database", "orders", "-c", "SELECT FROM Person")
-    site.run("drills", "run")
+    site.run("drill")
 
     # A recovery waits for a restart of the only coordinator.
     [coordinator] = site.coordinators

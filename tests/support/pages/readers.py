@@ -44,8 +44,8 @@ _RECORDING = bool(os.environ.get("RECORD"))
 _PATIENCE_S = 45 if _RECORDING else 120
 _READ_ONLY = re.compile(
     r"(\w+=\S+ )*quiesce (--context \S+ )?("
-    r"(audit|databases|drills|jobs|nodes|policies|snapshots)( (list|show|why)\b[^;]*| [-|][^;]*)?"
-    r"|(status|doctor|history|repository window)\b[^;]*)"
+    r"(audit|databases|jobs|nodes|policies|snapshots)( (list|show|why)\b[^;]*| [-|][^;]*)?"
+    r"|(status|doctor|history)\b[^;]*)"
 )
 _DAEMON = re.compile(r"quiesce (up|node|coordinator|web)( [^;]*)?")
 # The end of a command that starts a daemon in the background. The reader gives each daemon a log file anyway.

@@ -7,13 +7,21 @@ import asyncio
 import click
 
 from quiesce.client import AsyncClient
-from quiesce.errors import ExitCode
+from quiesce.errors import ExitCode, UnknownSnapshot
 from quiesce.records.changes import ChangePosition
 from quiesce.text import clock_ms, escape_to_single_line, format_age, format_amount, format_duration, format_time
 from quiesce.v1.change_pb2 import CLUSTER_ROLE_STANDBY
 from quiesce.v1.health_pb2 import ArchiveStatus, HealthReport, StandbyStatus
 from quiesce_cli.terminal.formatting import format_periods
-from quiesce_cli.terminal.options import cluster_option, coordinator_option, find_credentials
+from quiesce_cli.terminal.options import (
+    REPOSITORY,
+    cluster_option,
+    coordinator_option,
+    find_credentials,
+    key_file_option,
+    refuse_unused_key_file,
+    skip_address_resolution,
+)
 from quiesce_cli.terminal.output import Output, pass_output
 from quiesce_coordinator.health.conditions import Condition, Severity
 from quiesce_coordinator.health.report import fetch_health
@@ -24,17 +32,33 @@ _MAX_PERIODS = 7
 
 
 @click.command(name="status")
+@click.option(
+    "--repository",
+    type=REPOSITORY,
+    is_eager=True,
+    callback=skip_address_resolution,
+    metavar="ADDRESS",
+    help="Read the recovery window from this repository, without a cluster.",
+)
+@key_file_option()
 @cluster_option
 @coordinator_option
 @pass_output
-def show_status(output: Output, cluster: str, coordinator: str) -> int:
+def show_status(output: Output, repository: str | None, cluster: str, coordinator: str) -> int:
     """Show whether the cluster and its backups are healthy, and otherwise what to do.
 
     $ quiesce status
 
     The doctor, the status page, the metrics and the webhook show the same conditions. The exit code is 0 without
     errors, and 9 if there are some.
+
+    With --repository, the command shows only which times can be restored, and which objects are missing. It then exits
+    with 9 if objects or the latest writes are missing, but cannot tell whether backups still run. It reads no data, so
+    it knows only of corruption that `quiesce repository check` or the coordinator has found.
     """
+    if repository is not None:
+        return _show_recovery_window(output, repository)
+    refuse_unused_key_file()
     report, _ = asyncio.run(read_health(cluster, coordinator))
     conditions = list(map(Condition.from_message, report.conditions))
     lines = [_format_overview(report)] if report.cluster_id else []
@@ -53,6 +77,20 @@ def show_status(output: Output, cluster: str, coordinator: str) -> int:
     output.print_result(report, "\n".join(lines))
     has_errors = any(condition.severity is Severity.ERROR for condition in conditions)
     return ExitCode.ATTENTION if has_errors else ExitCode.SUCCESS
+
+
+def _show_recovery_window(output: Output, repository: str) -> int:
+    # Imported here, because the status of a cluster should not wait for the storage libraries to load.
+    from quiesce_cli.terminal.window_report import describe_window
+    from quiesce_core.repository import open_repository
+    from quiesce_core.repository.archive.window import compute_window
+
+    json_form, lines = describe_window(compute_window(open_repository(repository)))
+    if not lines:
+        raise UnknownSnapshot(snapshot_id="of all databases", repository=repository)
+    output.print_result(json_form, "\n".join(lines))
+    has_loss = json_form["damage"] or any(timeline["lost_end"] for timeline in json_form["timelines"])
+    return ExitCode.ATTENTION if has_loss else ExitCode.SUCCESS
 
 
 async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, HealthState]:

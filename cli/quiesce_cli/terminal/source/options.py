@@ -16,6 +16,8 @@ from quiesce_cli.terminal.options import (
     ParsedValue,
     add_source_cluster_option,
     coordinator_option,
+    key_file_option,
+    refuse_unused_key_file,
     skip_address_resolution,
 )
 from quiesce_cli.terminal.source.files import add_passphrase_option
@@ -38,19 +40,32 @@ def pass_source(function: Command) -> Command:
 
 
 def add_source_options(function: Command) -> Command:
-    """Add `--repository` and `--coordinator` to a command that works on both routes, and apply `pass_source`."""
+    """Add `--repository`, `--key-file` and `--coordinator` to a command with both routes, and apply `pass_source`."""
     repository_option = click.option(
         "--repository",
         type=NAMED_REPOSITORY,
         is_eager=True,
-        callback=_skip_coordinator_for_address,
+        callback=skip_coordinator_for_address,
         metavar="NAME|ADDRESS",
         help="Another repository of the coordinator, or the address of one to access directly.",
     )
-    return coordinator_option(repository_option(pass_source(function)))
+
+    @coordinator_option
+    @repository_option
+    @key_file_option()
+    @pass_source
+    @functools.wraps(function)
+    def check_key_file(*args: Any, source: Source, **options: Any) -> Any:
+        # A group leaves the check to its subcommand, which gets the repository.
+        if not source.is_direct and not click.get_current_context().invoked_subcommand:
+            refuse_unused_key_file()
+        return function(*args, source=source, **options)
+
+    return check_key_file
 
 
-def _skip_coordinator_for_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+def skip_coordinator_for_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    """Be the callback of an eager parameter for a repository. With an address, the command needs no coordinator."""
     return skip_address_resolution(ctx, param, value) if value and Source(value).is_direct else value
 
 

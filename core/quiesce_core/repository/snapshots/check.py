@@ -5,7 +5,7 @@
 | a copy, for its target                  | LISTING                                  |
 | `repository check`, `repository repair` | LISTING, METADATA and DATA               |
 | the coordinator's scheduled check       | DATA; its recovery window has a listing  |
-| `snapshots verify`, a new snapshot file | RECORDS                                  |
+| `check --snapshot`, a new snapshot file | RECORDS                                  |
 
 maintenance/damage.py notes and repairs what a check has found.
 """

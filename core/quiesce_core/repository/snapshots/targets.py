@@ -422,7 +422,7 @@ def _describe_nearest(timelines: Sequence[Timeline], target: RecoveryTarget) -> 
     position, time_ms = ChangePosition.from_message(target.position), target.time_ms
     reason = "no changes are archived. To turn that on, see `--continuous` in `quiesce policies update --help`"
     if any(timeline.outline.spans for timeline in timelines):
-        reason = "it is outside the recovery window (see `quiesce repository window --help`)"
+        reason = "it is outside the recovery window (see `quiesce status --help`)"
     points: list[tuple[int, ChangePosition]] = []
     for timeline in timelines:
         points += (end for part in timeline.ranges for end in ((part.start_ms, part.start), (part.end_ms, part.end)))

@@ -227,11 +227,13 @@ def test_latest_requires_cluster_id_in_shared_repository(
     shared: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     new = tmp_path / "new"
-    for words in (["snapshots", "verify"], ["snapshots", "show"], ["restore", f"--data={new}"]):
+    check = ["repository", "check", shared.partition("=")[2], "--snapshot=latest"]
+    assert run(check) == reasons.several_clusters.exit_code
+    for words in (["snapshots", "show"], ["restore", f"--data={new}"]):
         assert run([*words, "latest", shared]) == reasons.several_clusters.exit_code
     assert not new.exists()
     capsys.readouterr()
-    assert run(["snapshots", "verify", "latest", shared, "--source-cluster=aaaa", "--output=json"]) == 0
+    assert run([*check, "--source-cluster=aaaa", "--output=json"]) == 0
     assert json.loads(capsys.readouterr().out.splitlines()[-1])["id"] == "first"
     assert run(["snapshots", "pin", "latest", shared, f"--source-cluster={'b' * 32}", "--reason=x"]) == 0
     assert "Snapshot second pinned" in capsys.readouterr().out

@@ -297,7 +297,7 @@ def test_lock_commands(s3: S3Server, tmp_path: Path, capsys: pytest.CaptureFixtu
     assert "for 30 days" in capsys.readouterr().out
     repository = open_repository(address)
     back_up(build_sample_store(pages=1), repository, "s1")
-    assert run(["snapshots", "verify", "s1", "--locks", "--repository", address]) == 0
+    assert run(["repository", "check", address, "--snapshot", "s1", "--locks"]) == 0
     assert "locked until 20" in capsys.readouterr().out
     before = capture_time_between_changes()
     attack(s3, address)

@@ -179,8 +179,8 @@ def test_maintenance_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]
     next((tmp_path / "other").glob("packs/*/*")).unlink()
     assert run(["repository", "check", other]) == DamagedObject.exit_code
     assert "Needed by s1" in "".join(capsys.readouterr())
-    for command in ("check", "repair", "window"):
-        assert run(["repository", command, other, "--output", "json"]) != 0
+    for command in ("repository check", "repository repair", "status --repository"):
+        assert run([*command.split(), other, "--output", "json"]) != 0
         assert re.search(r'"snapshots": ?\["s1"\]|objects of snapshot s1', capsys.readouterr().out)
     assert run(["repository", "check", other, "--read-data", "500%"]) == 2
 

@@ -53,7 +53,7 @@ def run_remedy(message: str) -> None:
     [
         "snapshots list --repository ./plain",
         "snapshots show latest --repository ./plain",
-        "snapshots verify latest --repository ./plain",
+        "repository check ./plain --snapshot latest",
         "snapshots prune --repository ./plain",
         "restore latest --repository ./plain --data restored",
         "export world out.json --snapshot latest --repository ./plain",

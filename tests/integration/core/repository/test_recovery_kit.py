@@ -108,13 +108,28 @@ def test_kit_reads_a_repository_without_format_file_and_keys(repository: str) ->
     keep_only_snapshots(repository)
     for command in (
         "snapshots list --repository ./{}",
-        "snapshots verify latest --repository ./{}",
+        "repository check ./{} --snapshot latest",
         "restore latest --repository ./{} --data restored",
         "export world out.json --snapshot latest --repository ./{}",
         "repository check {} --read-data 100%",
     ):
         run_ok(command.format(repository), KIT)
     assert {path.name for path in Path(repository).iterdir()} == {"packs", "tables", "snapshots"}
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "status --repository ./main",
+        "snapshots --repository ./main",
+        "repository check main --snapshot latest",
+        "repository keys list main",
+        "restore latest --repository ./main --data restored --dry-run",
+    ],
+)
+def test_key_file_option_overrides_the_variable(command: str) -> None:
+    assert run_with_key(f"{command} --key-file {KIT}", "copy.key") == 0
+    assert run_with_key(f"{command} --key-file copy.key", KIT) == reasons.repository_key_required.exit_code
 
 
 @pytest.mark.parametrize("loss", ["format.json", "keys", "both", "damaged format.json"])
@@ -138,7 +153,7 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
     assert restore_key_objects(read_kit(KIT), "main", 5) == []
     assert sorted(Path("main").rglob("*")) == objects
     back_up("s2")
-    run_ok("snapshots verify s2 --repository ./main", "main-recovery.key")
+    run_ok("repository check ./main --snapshot s2", "main-recovery.key")
     assert find_kit_problems() == []
     assert open_repository("main", key=read_key_file(KIT)).compression == "lz4"
 
@@ -155,7 +170,7 @@ def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
     verify_with_kit("s1", address)
     run_ok(f"repository repair {address}", KIT)
     back_up("s2", address)
-    run_ok(f"snapshots verify s2 --locks --repository {address}")
+    run_ok(f"repository check {address} --snapshot s2 --locks")
 
 
 def test_kit_does_not_take_an_empty_directory_for_its_repository() -> None:
@@ -243,7 +258,7 @@ def test_kit_opens_a_plain_repository_that_it_lists() -> None:
     take_snapshot(build_sample_store(pages=1), open_repository("plain", create=True), "s1")
     assert run(["repository", "kit", "write", str(KIT), "--repository", "tape=plain"]) == 0
     keep_only_snapshots("plain")
-    run_ok("snapshots verify s1 --repository ./plain", KIT)
+    run_ok("repository check ./plain --snapshot s1", KIT)
 
 
 def test_rotation_names_the_keys_that_stay(capsys: Capture) -> None:

@@ -70,7 +70,7 @@ def test_a_long_command_prints_messages_and_progress_first(monkeypatch: pytest.M
     progress.events.append(JobEvent(at_ms=1, step="snapshot", text="x"))
     progress.progress.total = 2
     progress.progress.unit = "pages"
-    monkeypatch.setattr(blocking, "Backups", StubClient(watch=iter([progress])))
+    monkeypatch.setattr(blocking, "Backups", StubClient(get=JOB, watch=iter([progress])))
     monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
     lines = [json.loads(line) for line in capture_output(["jobs", "show", "--watch", "x", "-o", "json"]).splitlines()]
     assert [line["type"] for line in lines] == ["message", "message", "progress", "result"]

@@ -163,7 +163,7 @@ def test_export_asks_coordinator_for_a_name_that_is_also_a_folder(
         "repository check offsite",
         "repository copy {} offsite",
         "restore latest --data new --repository offsite",
-        "snapshots verify latest --locks --repository offsite",
+        "repository check offsite --snapshot latest --locks",
     ],
 )
 def test_command_that_needs_keys_refuses_a_name(

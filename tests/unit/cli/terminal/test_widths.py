@@ -52,7 +52,7 @@ COMMANDS = [
         "b")]}, "bbbbbbbb"),
     (["snapshots", "forget", "--dry-run", "--policy=x"], blocking, "Retention", {"plan": [DECISION]}, LONG_ERROR),
     (["jobs"], blocking, "Backups", {"list": [JOB]}, LONG_ERROR),
-    (["drills"], blocking, "Drills", {"list": [DRILL]}, LONG_ERROR),
+    (["jobs", "list", "--kind=drill"], blocking, "Drills", {"list": [DRILL]}, LONG_ERROR),
     (["policies"], blocking, "Policies", {"list": [POLICY]}, "+05:30"),
     (["nodes"], clients, "Client", {"admin": ADMIN}, "catching up"),
 ]  # fmt: skip
@@ -61,7 +61,7 @@ EVERY_COMMAND = pytest.mark.parametrize(("arguments", "module", "client", "answe
 
 @pytest.fixture(autouse=True)
 def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
-    """`quiesce jobs` lists recoveries, too."""
+    """`quiesce jobs` lists recoveries and drills, too."""
     recovery = Job(
         id="recovery-20261218T183000Z-3fa9c1",
         state="JOB_STATE_FAILED",
@@ -69,6 +69,7 @@ def failed_recovery(monkeypatch: pytest.MonkeyPatch) -> None:
         error={"message": LONG_ERROR},
     )
     monkeypatch.setattr(blocking, "Recoveries", StubClient(list=[recovery]))
+    monkeypatch.setattr(blocking, "Drills", StubClient(list=[DRILL]))
 
 
 def capture_output_lines(arguments: Sequence[str], out: io.StringIO) -> list[str]:

@@ -20,7 +20,7 @@ from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
 from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
 from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job
 from quiesce.v1.policy_pb2 import GetPolicyRequest
-from quiesce_cli.terminal.commands.backups.drills import get_outcome_name
+from quiesce_cli.json_forms import format_enum
 from quiesce_coordinator.api.jobs import DrillsService, JobsService
 from quiesce_coordinator.api.policies import PoliciesService, policy_to_message
 from quiesce_coordinator.cluster_state.job_store import is_running
@@ -115,7 +115,7 @@ async def wait_for_outcomes(coordinator: Coordinator, outcomes: list[str]) -> No
     """Wait until the drills, the latest first, have come to these outcomes, and no policy waits for one."""
 
     async def have_ended() -> bool:
-        actual = [get_outcome_name(drill) for drill in await coordinator.jobs.list_jobs()]
+        actual = [format_enum(drill, "state") for drill in await coordinator.jobs.list_jobs()]
         policies = [entry.value for entry in await coordinator.policies.load_all()]
         return actual == outcomes and not any(policy.drills and policy.drills.table.running for policy in policies)
 
@@ -188,14 +188,14 @@ async def test_policy_is_drilled_when_due_and_reports_verification_age(coordinat
     await asyncio.sleep(0.1)
     assert await coordinator.jobs.list_jobs() == []
     coordinator.set_time(START + HOUR + 5)
-    await wait_for_outcomes(coordinator, ["verified"])
+    await wait_for_outcomes(coordinator, ["succeeded"])
     [drill] = await coordinator.jobs.list_jobs()
     message = policy_to_message(await coordinator.policy(), UpkeepResults(), drill.ended_ms + HOUR - 5)
     assert message.last_verified_ms == drill.ended_ms
     assert message.verified_age_ms == HOUR - 5
     assert not message.alarm
     coordinator.set_time(START + 2 * HOUR)
-    await wait_for_outcomes(coordinator, ["verified", "verified"])
+    await wait_for_outcomes(coordinator, ["succeeded", "succeeded"])
 
 
 async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordinator) -> None:
@@ -212,7 +212,7 @@ async def test_failed_drill_raises_alarm_until_next_success(coordinator: Coordin
     assert policy.backups.table.failures == 0
     coordinator.temporary.fail = {}
     coordinator.set_time(START + 2 * HOUR)
-    await wait_for_outcomes(coordinator, ["verified", "failed"])
+    await wait_for_outcomes(coordinator, ["succeeded", "failed"])
     assert not policy_to_message((await coordinator.policy()), UpkeepResults(), START).alarm
 
 
@@ -220,7 +220,7 @@ async def test_manual_drill_counts_for_its_policy(coordinator: Coordinator) -> N
     await coordinator.add(spec=make_spec("hourly", cron="0 0 1 1 *"), drills=None)
     async with serving(coordinator) as client:
         await run_drill(client, policy="hourly")
-        await wait_for_outcomes(coordinator, ["verified"])
+        await wait_for_outcomes(coordinator, ["succeeded"])
         assert policy_to_message(await coordinator.policy(), UpkeepResults(), coordinator.time_ms).last_verified_ms
         with pytest.raises(errors.InvalidRequest):
             await run_drill(client, "s1", policy="hourly")
@@ -259,7 +259,7 @@ async def test_drill_of_crashed_coordinator_is_repeated_by_successor(
     await following.start()
     # Without a look at the list of jobs, which could hide that the leader has missed the orphan.
     await async_until(following.verified)
-    await wait_for_outcomes(following, ["verified"])
+    await wait_for_outcomes(following, ["succeeded"])
     assert not policy_to_message((await following.policy()), UpkeepResults(), START).alarm
 
 

@@ -102,9 +102,9 @@ def test_a_relative_path_is_for_this_machine_only(tmp_path: Path, monkeypatch: p
     [
         ["backup"],
         ["snapshots", "list"],
-        ["snapshots", "verify", "latest"],
+        ["status"],
         ["snapshots", "prune"],
-        ["drills", "run"],
+        ["drill"],
         ["policies", "create", "nightly", "--every=6h"],
         ["restore", "latest", "--data=x"],
         ["up"],

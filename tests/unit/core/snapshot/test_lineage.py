@@ -109,5 +109,5 @@ def test_every_command_that_accepts_latest_has_the_option_that_its_error_names()
     # For jobs, `latest` is the newest job of the coordinator's own cluster.
     job_commands = walk(cli.get_command(click.Context(cli), "jobs"))
     commands = [command for command in walk(cli) if accepts_latest(command) and command not in job_commands]
-    assert {"export", "copy", "restore", "verify", "run"} <= {command.name for command in commands}
+    assert {"export", "copy", "restore", "check", "drill"} <= {command.name for command in commands}
     assert [c.name for c in commands if not any("--source-cluster" in param.opts for param in c.params)] == []

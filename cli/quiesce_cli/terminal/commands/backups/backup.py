@@ -1,4 +1,4 @@
-"""quiesce backup, and quiesce jobs, which lists, follows and cancels backups and recoveries."""
+"""quiesce backup, and quiesce jobs, which lists, follows and cancels backups, recoveries and restore drills."""
 
 from __future__ import annotations
 
@@ -8,16 +8,16 @@ from contextlib import ExitStack
 import click
 
 from quiesce import reasons
-from quiesce.client.blocking.coordinator import Backups
+from quiesce.client.blocking.coordinator import Backups, Coordinator
 from quiesce.client.coordinator.backups import DrainMode
-from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
-from quiesce.errors import Unavailable
+from quiesce.errors import Unavailable, suppress_errors
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
 from quiesce.v1.backup_pb2 import BackupCandidate
-from quiesce.v1.job_pb2 import Job, JobProgress, JobState
+from quiesce.v1.job_pb2 import JOB_KIND_DRILL, JOB_KIND_RECOVERY, Job, JobProgress, JobState
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.clients import connect_coordinator
+from quiesce_cli.terminal.commands.backups.drills import follow_drill, format_drill
 from quiesce_cli.terminal.commands.backups.recover import follow_recovery, format_recovery
 from quiesce_cli.terminal.completion import complete_databases, complete_jobs, complete_nodes
 from quiesce_cli.terminal.formatting import (
@@ -26,6 +26,7 @@ from quiesce_cli.terminal.formatting import (
     format_diverged_nodes,
     format_drain_decision,
     format_job,
+    format_job_duration,
     format_job_event,
     format_job_problems,
     format_properties,
@@ -202,7 +203,7 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
 @coordinator_option
 @click.pass_context
 def jobs_group(ctx: click.Context, coordinator: str) -> None:
-    """List, show, watch and cancel backups and recoveries.
+    """List, show and cancel jobs: backups, recoveries and restore drills.
 
     $ quiesce jobs
     """
@@ -211,20 +212,25 @@ def jobs_group(ctx: click.Context, coordinator: str) -> None:
 
 
 @jobs_group.command(name="list")
-@count_option("--limit", type=click.IntRange(min=1), default=20, help="Maximum number of backups, and of recoveries.")
+@click.option("--kind", type=click.Choice(("backup", "recovery", "drill")), help="List only jobs of this kind.")
+@count_option("--limit", type=click.IntRange(min=1), default=20, help="Maximum number of jobs of each kind.")
 @coordinator_option
 @pass_output
-def list_jobs(output: Output, limit: int, coordinator: str) -> None:
-    """List the backups and recoveries, the latest first.
+def list_jobs(output: Output, kind: str | None, limit: int, coordinator: str) -> None:
+    """List the jobs, the latest first.
 
     $ quiesce jobs list --limit 5
     """
     client = connect_coordinator(coordinator, TIMEOUT_S)
-    jobs = [*to_protos(client.backups.list(limit=limit)), *to_protos(client.recoveries.list(limit=limit))]
+    list_by_kind = {"backup": client.backups.list, "recovery": client.recoveries.list, "drill": client.drills.list}
+    kinds = [kind] if kind else list(list_by_kind)
+    jobs = [job.proto for name in kinds for job in list_by_kind[name](limit=limit)]
     columns: list[Column[Job]] = [
         Column("id"),
         Column("state", _describe_state),
         Column("started", "started_ms", output.format_past_time),
+        Column("duration", format_job_duration, right=True, wide=True),
+        Column("snapshot", "snapshot_id", wide=True),
         Column("step", _get_step, wide=True),
         Column("node", lambda job: job.backup.node_id or None, str, wide=True),
         Column("error", format_job_problems),
@@ -250,6 +256,14 @@ def _resolve_job_id(backups: Backups, job_id: str) -> str:
     return next((job.id for job in backups.list(limit=1)), job_id) if job_id == "latest" else job_id
 
 
+def _find_job(client: Coordinator, job_id: str) -> Job:
+    """Return the job with this id, whatever its kind. Raises UnknownJob."""
+    for service in (client.backups, client.recoveries):
+        with suppress_errors(reasons.unknown_job):
+            return service.get(job_id).proto
+    return client.drills.get(job_id).proto
+
+
 @jobs_group.command("show")
 @click.argument("job_id", shell_complete=complete_jobs)
 @click.option("--watch", is_flag=True, help="Follow the job to its end, and fail if it fails.")
@@ -260,21 +274,18 @@ def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None
 
     $ quiesce jobs show job-20261218T183000Z-3fa9c1
     """
-    if job_id.startswith(RECOVERY_ID_PREFIX):
-        recoveries = connect_coordinator(coordinator).recoveries
-        if watch:
-            follow_recovery(output, stream_protos(recoveries.watch(job_id)))
-            return
-        recovery = recoveries.get(job_id).proto
-        output.print_result(recovery, format_recovery(recovery))
-        return
-    backups = connect_coordinator(coordinator, TIMEOUT_S).backups
-    job_id = _resolve_job_id(backups, job_id)
-    if watch:
-        follow_backup(output, coordinator, stream_protos(backups.watch(job_id)), detailed=True)
-        return
-    job = backups.get(job_id).proto
-    output.print_result(job, format_job(job))
+    # A watcher also waits for a coordinator that restarts.
+    client = connect_coordinator(coordinator, None if watch else TIMEOUT_S)
+    job = _find_job(client, _resolve_job_id(client.backups, job_id))
+    if not watch:
+        formatter = {JOB_KIND_RECOVERY: format_recovery, JOB_KIND_DRILL: format_drill}.get(job.kind, format_job)
+        output.print_result(job, formatter(job))
+    elif job.kind == JOB_KIND_RECOVERY:
+        follow_recovery(output, stream_protos(client.recoveries.watch(job.id)))
+    elif job.kind == JOB_KIND_DRILL:
+        follow_drill(output, stream_protos(client.drills.watch(job.id)))
+    else:
+        follow_backup(output, coordinator, stream_protos(client.backups.watch(job.id)), detailed=True)
 
 
 @jobs_group.command("cancel", cls=MutatingCommand)
@@ -286,10 +297,14 @@ def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
 
     $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
     """
-    if job_id.startswith(RECOVERY_ID_PREFIX):
-        recovery = connect_coordinator(coordinator).recoveries.cancel(job_id).proto
+    client = connect_coordinator(coordinator)
+    kind = _find_job(client, job_id).kind
+    if kind == JOB_KIND_RECOVERY:
+        recovery = client.recoveries.cancel(job_id).proto
         text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
         output.print_result(recovery, text)
         return
-    job = connect_coordinator(coordinator).backups.cancel(job_id).proto
+    # The coordinator answers that a drill cannot be cancelled.
+    service = client.drills if kind == JOB_KIND_DRILL else client.backups
+    job = service.cancel(job_id).proto
     output.print_result(job, f"Backup {job.id}: {format_enum(job, 'state')}.")

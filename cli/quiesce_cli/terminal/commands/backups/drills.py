@@ -1,4 +1,4 @@
-"""quiesce drills."""
+"""quiesce drill: runs a restore drill. `quiesce jobs` shows earlier drills."""
 
 from __future__ import annotations
 
@@ -8,41 +8,27 @@ from contextlib import ExitStack
 import click
 
 from quiesce.records.recovery_target import format_point
-from quiesce.rpc.conversion import stream_protos, to_protos
+from quiesce.rpc.conversion import stream_protos
 from quiesce.text import format_duration, format_size, format_time
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
-from quiesce_cli.json_forms import format_enum
+from quiesce.v1.job_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.policies import assert_option
 from quiesce_cli.terminal.completion import complete_policies, complete_snapshots
-from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_properties
+from quiesce_cli.terminal.formatting import RepositoryWaitPrinter, format_job, format_job_duration, format_properties
 from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
     TIMEOUT_S,
     MutatingCommand,
     add_source_cluster_option,
     coordinator_option,
-    count_option,
 )
-from quiesce_cli.terminal.output import Column, Output, StagedProgress, pass_output
+from quiesce_cli.terminal.output import Output, StagedProgress, pass_output
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import CoordinatorRoute
 from quiesce_core.snapshot.manifest import LATEST
 
 
-@click.group(name="drills", invoke_without_command=True)
-@coordinator_option
-@click.pass_context
-def drills_group(ctx: click.Context, coordinator: str) -> None:
-    """Test that snapshots can be restored. Without a subcommand: list.
-
-    $ quiesce drills
-    """
-    if ctx.invoked_subcommand is None:
-        ctx.invoke(list_drills, coordinator=coordinator)
-
-
-@drills_group.command("run", cls=MutatingCommand)
+@click.command("drill", cls=MutatingCommand)
 @click.argument("snapshot_id", shell_complete=complete_snapshots, metavar="[SNAPSHOT]", default="")
 @click.option(
     "--policy",
@@ -72,11 +58,12 @@ def run_drill(
 ) -> None:
     """Restore SNAPSHOT, or the newest one, and check it.
 
-    $ quiesce drills run --policy nightly
+    $ quiesce drill --policy nightly
 
     The drill restores the snapshot into a temporary node on the coordinator's machine, starts the node, and counts its
     records. Then it stops the node, and compares the indexes with the records, and the content id with that of the
     snapshot. At the end it deletes the node. The drill continues after Ctrl-C.
+    `quiesce jobs list --kind drill` shows earlier drills.
     """
     if policy and (snapshot_id or repository or source_cluster):
         raise click.UsageError("Give a policy or a snapshot, not both.")
@@ -87,8 +74,13 @@ def run_drill(
         resolved_id = route.resolve_id(snapshot_id or LATEST)
     drills = connect_coordinator(coordinator, TIMEOUT_S).drills
     drill = drills.run(resolved_id, repository=repository or "", policy=policy, assertions=assertions)
-    job = _show_drill_progress(output, stream_protos(drill.watch()))
-    output.print_result(job, _format_drill_report(job))
+    follow_drill(output, stream_protos(drill.watch()))
+
+
+def follow_drill(output: Output, responses: Iterator[JobProgress]) -> None:
+    """Show a drill until it ends, and then its report."""
+    job = _show_drill_progress(output, responses)
+    output.print_result(job, format_drill(job))
 
 
 def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Job:
@@ -115,53 +107,18 @@ def _show_drill_progress(output: Output, responses: Iterator[JobProgress]) -> Jo
                     bars.show_stage(title, progress.done, progress.total or None, progress.unit)
     except KeyboardInterrupt:
         if job.id:
-            output.print_message(f"Drill {job.id} continues. See its result with: quiesce drills")
+            output.print_message(f"Drill {job.id} continues. Follow it with: quiesce jobs show --watch {job.id}")
         raise
     return job
 
 
-@drills_group.command(name="list")
-@count_option("--limit", type=click.IntRange(1, 200), default=20, help="Maximum number of drills.")
-@coordinator_option
-@pass_output
-def list_drills(output: Output, limit: int, coordinator: str) -> None:
-    """List the drills, the latest first.
-
-    $ quiesce drills list --limit 5
-    """
-    reports = to_protos(connect_coordinator(coordinator, TIMEOUT_S).drills.list(limit=limit))
-    columns: list[Column[Job]] = [
-        Column("snapshot", "snapshot_id"),
-        Column("outcome", format_outcome),
-        Column("started", "started_ms", output.format_past_time),
-        Column("duration", _format_drill_duration, right=True, wide=True),
-        Column("records", "drill.records", right=True, wide=True),
-        Column("id", wide=True),
-        Column("error", "error.message"),
-    ]
-    output.print_rows(reports, columns, {"drills": reports})
-
-
-def get_outcome_name(job: Job) -> str:
-    """Return `running`, `verified`, `failed` or `interrupted`."""
-    names = {JOB_STATE_SUCCEEDED: "verified", JOB_STATE_CANCELLED: "interrupted"}
-    return names.get(job.state, format_enum(job, "state"))
-
-
-def format_outcome(job: Job) -> str:
-    """Return the outcome of a drill, or its current step."""
-    name = get_outcome_name(job)
-    return f"{name}: {job.step}" if name == "running" else name
-
-
-def _format_drill_duration(job: Job) -> str:
-    return format_duration((job.ended_ms - job.started_ms) / 1000) if job.ended_ms else "-"
-
-
-def _format_drill_report(job: Job) -> str:
+def format_drill(job: Job) -> str:
+    """Return the report of a successful drill, or else its state and its error."""
+    if job.state != JOB_STATE_SUCCEEDED:
+        return format_job(job)
     lines = {
         "Snapshot": f"{job.snapshot_id}, in {job.repository}",
-        "Verified": f"{format_time(job.ended_ms)}, in {_format_drill_duration(job)}",
+        "Verified": f"{format_time(job.ended_ms)}, in {format_job_duration(job)}",
         "Took": ", ".join(f"{part.step} {format_duration(part.took_ms / 1000)}" for part in job.drill.parts),
         "Records": f"{job.drill.records:,}, {format_size(job.drill.bytes_raw)}",
         "Index entries": f"{job.drill.index_entries:,}",

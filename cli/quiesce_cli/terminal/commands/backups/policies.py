@@ -164,7 +164,7 @@ _SPEC_OPTIONS = (
     _spec_option("--rate-limit", SIZE, "Maximum bytes read per second, for example 50M."),
     _advanced_option("--lease", _SECONDS, LEASE_HELP),
     _advanced_option("--drain", click.Choice(DRAIN_MODES), f"{DRAIN_HELP}  [default: auto]"),
-    _cron_option("--drill-cron", str, "Schedule of test restores (`quiesce drills`)."),
+    _cron_option("--drill-cron", str, "Schedule of test restores (`quiesce drill`)."),
     _spec_option("--drill-every", _SECONDS, "Their interval, instead of --drill-cron."),
     assert_option,
     _spec_option("--keep-last", COUNT, "Keep this many of the newest snapshots."),

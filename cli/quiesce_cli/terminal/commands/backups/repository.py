@@ -1,4 +1,4 @@
-"""quiesce repository: creates, checks, repairs and copies repositories, and manages their keys and protection."""
+"""quiesce repository: creates and copies repositories, and manages their keys and protection."""
 
 from __future__ import annotations
 
@@ -13,20 +13,18 @@ import click
 from quiesce import models, reasons
 from quiesce.errors import (
     ArchiveDiverged,
-    ExitCode,
     FileUnusable,
     InvalidRequest,
-    ObjectArchived,
     QuiesceError,
     RepositoryFull,
     RepositoryUnusable,
     UnknownSnapshot,
     is_error,
 )
-from quiesce.text import clock_ms, format_amount, format_protection, format_size
+from quiesce.text import clock_ms, format_amount, format_protection
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.kit import kit_group
-from quiesce_cli.terminal.formatting import format_properties
+from quiesce_cli.terminal.commands.backups.repository_check import run_repository_check, run_repository_repair
 from quiesce_cli.terminal.options import (
     NAMED_REPOSITORY,
     NEW_REPOSITORY,
@@ -34,60 +32,37 @@ from quiesce_cli.terminal.options import (
     SIZE,
     TIMEOUT_S,
     MutatingCommand,
-    ParsedValue,
     add_source_cluster_option,
     add_yes_option,
     coordinator_option,
+    key_file_option,
 )
 from quiesce_cli.terminal.output import Column, Output, pass_output
-from quiesce_cli.terminal.window_report import describe_window
 from quiesce_core.base.durable_files import write_user_file
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, list_archived_timelines
 from quiesce_core.repository.archive.outline import describe_archive
 from quiesce_core.repository.archive.promotions import PromotionMarkers, list_marked_clusters
-from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.keys import keys as repository_keys
 from quiesce_core.repository.keys.encrypted import EncryptedStore
-from quiesce_core.repository.keys.key_files import KeyFile, list_spellings, read_configured_key_file, read_key_file
+from quiesce_core.repository.keys.key_files import KeyFile, list_spellings, read_key_file
 from quiesce_core.repository.keys.keys import CLUSTER_LABEL, RECOVERY_LABEL, generate_key, parse_key_id
 from quiesce_core.repository.keys.kit_file import RecoveryKit
 from quiesce_core.repository.maintenance.archive_upkeep import copy_archive, fill_holes
 from quiesce_core.repository.maintenance.copying import SNAPSHOT_ERRORS, copy_snapshot, open_copy_target
-from quiesce_core.repository.maintenance.damage import ObjectDamage, repair_repository, report_damage
 from quiesce_core.repository.maintenance.recovery_kit import (
     format_write_command,
     has_current_master_keys,
-    restore_key_objects,
 )
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage.format_file import MAX_LOCK_DAYS
-from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection, format_repair_command
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, Protection
 from quiesce_core.repository.storage.storage import KEYS
 from quiesce_core.snapshot.containers import COMPRESSIONS, DEFAULT_COMPRESSION, Compression
 from quiesce_core.snapshot.lineage import select_cluster_snapshots
 
-_AFTER_REPAIR_HINT = (
-    "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
-    "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
-    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery "
-    "window, which ends with the next snapshot."
-)
-
-
-def _parse_percentage(text: str) -> float:
-    digits = text.strip().removesuffix("%")
-    if not digits.replace(".", "", 1).isdecimal() or not 0 <= float(digits) <= 100:
-        raise ValueError(f"`{text}` is not a part such as 5%")
-    return float(digits) / 100
-
-
-PERCENTAGE = ParsedValue("share", _parse_percentage)
 _repository_argument = click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
-_read_data_option = click.option(
-    "--read-data", "read_fraction", type=PERCENTAGE, metavar="PERCENT", default="0%", help="Read this part of all data."
-)
 
 
 @click.group(name="repository")
@@ -99,6 +74,8 @@ def repository_group() -> None:
 
 
 repository_group.add_command(kit_group)
+repository_group.add_command(run_repository_check)
+repository_group.add_command(run_repository_repair)
 
 
 @repository_group.command("init")
@@ -161,112 +138,6 @@ def init_repository(
     output.print_result(settings, "\n".join(lines), repository=repository)
 
 
-@repository_group.command("check")
-@_repository_argument
-@_read_data_option
-@pass_output
-def run_repository_check(output: Output, repository: str, read_fraction: float) -> None:
-    """Check that no object is missing, and show size and savings.
-
-    $ quiesce repository check s3://backups/shop --read-data 5%
-
-    Each run reads the data after that of the run before. So 20 runs with 5% read everything once.
-    """
-    opened_repository = open_repository(repository)
-    with output.show_progress("Check", unit="bytes") as bar:
-        report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
-    protection, compression = opened_repository.protection, opened_repository.compression
-    lines = {
-        "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
-        "Deduplication": _format_savings(report.unique_bytes, report.raw_bytes),
-        "Compression": f"{_format_savings(report.compressed_bytes, report.unique_bytes)} ({compression} and deltas)",
-        "Archive": f"{format_size(report.change_bytes)} in {format_amount(report.change_files, 'change files')}",
-        "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.objects, 'objects')}",
-        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots prune` removes "
-        f"{format_size(report.garbage_bytes)} after a grace period",
-        "Read": format_size(report.read_bytes),
-        "Damaged": _format_object_count(len(report.damages)),
-        "Protection": format_protection(protection.encrypted, protection.lock_days),
-    }
-    if not report.change_files:
-        del lines["Archive"]
-    output.print_result(report, format_properties(lines), compression=compression, protection=protection.to_message())
-    if opened_repository.encrypted and opened_repository.encrypted.keyring.read_only:
-        output.print_message(
-            "Only the recovery kit opens this repository, so backups fail. "
-            f"`{format_repair_command(repository)}` puts `format.json` and the keys back."
-        )
-    is_only_archived = all(isinstance(damage.error, ObjectArchived) for damage in report.damages)
-    next_step = "thaw these objects" if is_only_archived else f"`quiesce repository repair {shlex.quote(repository)}`"
-    _report_and_raise_damages(output, report.damages, f"Next step: {next_step}")
-
-
-def _format_savings(bytes_after: int, bytes_before: int) -> str:
-    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}, {format_size(bytes_after)} left"
-
-
-def _format_object_count(count: int) -> str:
-    return format_amount(count, "objects") if count else "nothing"
-
-
-def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_step: str) -> None:
-    """Show the damaged objects. Raises the first error if there are any."""
-    for damage in damages:
-        needed_by = f"the archive of cluster {damage.archive}" if damage.archive else ", ".join(damage.snapshots)
-        output.print_message(f"Needed by {needed_by or 'unknown snapshots'}: {damage.error.message()}")
-    if damages:
-        output.print_message(next_step)
-        raise damages[0].error
-
-
-@repository_group.command("repair")
-@_repository_argument
-@click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="A repository with copies of the snapshots.")
-@_read_data_option
-@pass_output
-def run_repository_repair(output: Output, repository: str, source: str | None, read_fraction: float) -> None:
-    """Replace damaged and missing objects. Nothing is deleted.
-
-    $ quiesce repository repair s3://backups/shop --from /mnt/copy
-
-    The damage is that which `quiesce repository check` finds. An object is replaced by a copy from the other
-    repository, or by equal data from other snapshots of the same repository. If QUIESCE_KEY_FILE names the recovery
-    kit, a lost `format.json` and lost keys are put back, too.
-    """
-    kit = read_configured_key_file().kit
-    kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())
-    key_objects = restore_key_objects(kit, repository, clock_ms(), file=kit_file) if kit else []
-    opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
-    with output.show_progress("Check", unit="bytes") as bar:
-        report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
-    repaired = sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)])
-    lines = {
-        "Repaired": _format_object_count(len(repaired)),
-        "Still damaged": _format_object_count(len(report.remaining_damages)),
-    }
-    output.print_result(report, format_properties(lines), repaired=repaired)
-    _report_and_raise_damages(output, report.remaining_damages, _AFTER_REPAIR_HINT)
-
-
-@repository_group.command("window")
-@_repository_argument
-@pass_output
-def show_recovery_window(output: Output, repository: str) -> int:
-    """Show which times can be restored. This needs no cluster.
-
-    $ quiesce repository window s3://backups/shop
-
-    It shows each timeline with its gaps, and all missing objects. Changed bytes show after `quiesce repository check`,
-    or the coordinator, has read them. The exit code is 9 if objects are lost, or if the newest writes are.
-    """
-    json_form, lines = describe_window(compute_window(open_repository(repository)))
-    if not lines:
-        raise UnknownSnapshot(snapshot_id="of all databases", repository=repository)
-    output.print_result(json_form, "\n".join(lines))
-    has_loss = json_form["damage"] or any(timeline["lost_end"] for timeline in json_form["timelines"])
-    return ExitCode.ATTENTION if has_loss else ExitCode.SUCCESS
-
-
 @repository_group.command("copy")
 @_repository_argument
 @click.argument("target", type=REPOSITORY)
@@ -274,6 +145,7 @@ def show_recovery_window(output: Output, repository: str) -> int:
 @click.option("--rate-limit", type=SIZE, default="0", help="Maximum bytes transferred per second, for example 5M.")
 @click.option("--allow-unlocked", is_flag=True, help="Allow a target with shorter locks than the source, or with none.")
 @add_source_cluster_option
+@key_file_option()
 @pass_output
 def copy_repository_snapshots(
     output: Output,
@@ -325,7 +197,7 @@ def copy_repository_snapshots(
                 for hole in describe_archive(copy).lost_numbers:
                     raise destination.build_damage_error(copy.format_name(hole.start), "the source lacks it, too")
     if damages:
-        command = shlex.join(["quiesce", "repository", "window", target])
+        command = shlex.join(["quiesce", "status", "--repository", target])
         output.print_message(f"The copy is incomplete, but has all that is undamaged. See `{command}`.")
         raise damages[0]
     text = f"{format_amount(len(copied), 'snapshots')} copied to {target}."
@@ -383,6 +255,7 @@ def keys_group() -> None:
 
 @keys_group.command(name="list")
 @_repository_argument
+@key_file_option()
 @pass_output
 def list_keys(output: Output, repository: str) -> None:
     """List the keys, and when each was last tested. Successful restore drills test the key of the cluster.
@@ -403,6 +276,7 @@ def list_keys(output: Output, repository: str) -> None:
 @_repository_argument
 @click.argument("key_file", type=click.Path(path_type=Path))
 @click.option("--label", required=True, help="Who uses the key.")
+@key_file_option()
 @pass_output
 def add_repository_key(output: Output, repository: str, key_file: Path, label: str) -> None:
     """Add the key in a file. If the file does not exist, it is created with a new random key.
@@ -419,6 +293,7 @@ def add_repository_key(output: Output, repository: str, key_file: Path, label: s
 @_repository_argument
 @click.argument("key_id")
 @add_yes_option
+@key_file_option()
 @pass_output
 def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
     """Remove a key. To protect new snapshots from its owner, run `keys rotate` as well.
@@ -441,6 +316,7 @@ def remove_repository_key(output: Output, repository: str, key_id: str) -> None:
 @_repository_argument
 @click.argument("recovery_key_file", type=click.Path(path_type=Path))
 @add_yes_option
+@key_file_option()
 @pass_output
 def rotate_master_key(output: Output, repository: str, recovery_key_file: Path) -> None:
     """Encrypt new snapshots with a new master key. Only the key of this command and the recovery key stay valid.

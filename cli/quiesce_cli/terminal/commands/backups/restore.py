@@ -58,7 +58,9 @@ from quiesce_cli.terminal.options import (
     coordinator_option,
     count_option,
     find_credentials,
+    key_file_option,
     names_option,
+    refuse_unused_key_file,
     require_repository_address,
     skip_address_resolution,
 )
@@ -120,6 +122,7 @@ class _LocalCluster:
     callback=skip_address_resolution,
     help="New directory for the cluster. `quiesce up --data` starts it.",
 )
+@key_file_option()
 @add_bucket_time_option
 @count_option(
     "--nodes",
@@ -223,6 +226,8 @@ def restore_snapshot(
         raise click.UsageError("--bucket-time and --source-cluster do not apply to a snapshot file.")
     if data and not (source.repository or file):
         raise click.UsageError("--data needs --repository with the address of the snapshots, or a snapshot file.")
+    if data is None or file:
+        refuse_unused_key_file("--data and --repository")
     if data is None and bucket_time is not None:
         raise click.UsageError(
             "--bucket-time needs --data. Otherwise put the time into the coordinator's configuration."

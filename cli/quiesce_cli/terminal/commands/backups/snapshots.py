@@ -14,7 +14,6 @@ from quiesce.text import (
     escape_to_single_line,
     format_age,
     format_amount,
-    format_rfc3339,
     format_size,
     format_time,
 )
@@ -51,8 +50,6 @@ from quiesce_cli.terminal.source.options import add_source_options
 from quiesce_cli.terminal.source.point import Source
 from quiesce_cli.terminal.source.routes import open_route
 from quiesce_core.base.paths import build_past_address
-from quiesce_core.repository import Repository, open_repository
-from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import LATEST, decode_manifest
 from quiesce_core.snapshot.omissions import describe_omissions
@@ -65,7 +62,7 @@ _MAX_LISTED_DATABASES = 3
 @add_source_options
 @click.pass_context
 def snapshots_group(ctx: click.Context, source: Source) -> None:
-    """List, show, verify, save, pin and delete snapshots. Without a subcommand: list.
+    """List, show, save, pin and delete snapshots. Without a subcommand: list.
 
     $ quiesce snapshots
     """
@@ -90,11 +87,14 @@ def list_snapshots(output: Output, readable: bool, bucket_time: str | None, sour
     $ quiesce snapshots list --repository /backups
 
     A snapshot has all writes up to the time TAKEN, and none after it. VERIFIED is the time of its last
-    restore drill, if it has passed. `quiesce drills run` starts one.
+    restore drill, if it has passed. `quiesce drill` starts one.
     """
     damages: list[DamagedObject] = []
     if bucket_time is not None:
-        _require_address(source, "--bucket-time")
+        if not source.is_direct:
+            raise click.UsageError(
+                f"--bucket-time needs --repository with an address, because {KEYS_STAY_IN_COORDINATOR}."
+            )
         source = replace(source, repository=build_past_address(source.repository, bucket_time))
     if readable and not source.is_direct:
         _list_readable_snapshots(output, source)
@@ -151,11 +151,6 @@ def _list_readable_snapshots(output: Output, source: Source) -> None:
     )
 
 
-def _require_address(source: Source, option: str) -> None:
-    if not source.is_direct:
-        raise click.UsageError(f"{option} needs --repository with an address, because {KEYS_STAY_IN_COORDINATOR}.")
-
-
 def _format_snapshot_databases(summary: SnapshotSummary) -> str:
     if summary.complete:
         return "all"
@@ -206,45 +201,6 @@ def _fetch_retention_decision(output: Output, source: Source, snapshot_id: str) 
     except QuiesceError as error:
         output.print_message(f"Warning: the retention of the snapshot is unknown. {error}")
         return None
-
-
-@snapshots_group.command("verify")
-@click.argument("snapshot_id", shell_complete=complete_snapshots)
-@click.option(
-    "--locks", "locks_only", is_flag=True, help="With --repository: read only the locks of the objects, not their data."
-)
-@add_source_cluster_option
-@add_source_options
-@pass_output
-def run_snapshot_verification(output: Output, snapshot_id: str, locks_only: bool, source: Source) -> None:
-    """Read and check every object of a snapshot. `latest` is the newest snapshot of all databases.
-
-    $ quiesce snapshots verify latest
-    """
-    if locks_only:
-        _require_address(source, "--locks")
-        _verify_object_locks(output, open_repository(source.repository), snapshot_id, source.source_cluster)
-        return
-    route = open_route(source)
-    snapshot_id = route.resolve_id(snapshot_id)
-    with output.show_progress("Verify", unit="pages") as bar:
-        result = route.verify(snapshot_id, bar.update)
-    amounts = f"{format_amount(result.pages_total, 'pages')} checked, {format_size(result.bytes_read)} read"
-    output.print_result(result, f"Snapshot {snapshot_id} is complete: {amounts}.", id=snapshot_id, intact=True)
-
-
-def _verify_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
-    # Imported here, because the library takes time to load.
-    from quiesce_core.repository.maintenance.lock_check import check_locks
-
-    manifest = find_snapshot(repository, snapshot_id, source_cluster)
-    with output.show_progress("Verify locks", unit="objects") as bar:
-        until_ms = check_locks(repository, manifest, bar.update)
-    resolved_id = manifest.snapshot_id
-    text = f"All objects of snapshot {resolved_id} are locked until {format_time(until_ms)}."
-    if until_ms <= clock_ms():
-        text = f"The locks of snapshot {resolved_id} ended at {format_time(until_ms)}."
-    output.print_result({"id": resolved_id, "locked_until": format_rfc3339(until_ms)}, text)
 
 
 @snapshots_group.command("delete", cls=MutatingCommand)

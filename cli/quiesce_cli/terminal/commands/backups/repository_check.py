@@ -1,0 +1,219 @@
+"""quiesce repository check, and quiesce repository repair."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from pathlib import Path
+
+import click
+
+from quiesce.errors import (
+    ObjectArchived,
+)
+from quiesce.text import clock_ms, format_amount, format_protection, format_rfc3339, format_size, format_time
+from quiesce_cli.terminal.completion import complete_snapshots
+from quiesce_cli.terminal.formatting import format_properties
+from quiesce_cli.terminal.options import (
+    KEYS_STAY_IN_COORDINATOR,
+    NAMED_REPOSITORY,
+    REPOSITORY,
+    ParsedValue,
+    add_source_cluster_option,
+    coordinator_option,
+    key_file_option,
+    refuse_unused_key_file,
+    require_repository_address,
+)
+from quiesce_cli.terminal.output import Output, pass_output
+from quiesce_cli.terminal.source.options import pass_source, skip_coordinator_for_address
+from quiesce_cli.terminal.source.point import Source
+from quiesce_cli.terminal.source.routes import open_route
+from quiesce_core.repository import Repository, open_repository
+from quiesce_core.repository.keys.key_files import read_configured_key_file
+from quiesce_core.repository.maintenance.damage import ObjectDamage, repair_repository, report_damage
+from quiesce_core.repository.maintenance.recovery_kit import (
+    restore_key_objects,
+)
+from quiesce_core.repository.snapshots.targets import find_snapshot
+from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, format_repair_command
+
+_AFTER_REPAIR_HINT = (
+    "If another repository has copies of these snapshots, name it with --from. Otherwise run `quiesce backup`: it "
+    "stores the current pages again, and then this command can repair the snapshots that contain them. Delete the "
+    "other damaged snapshots: see `quiesce snapshots delete --help`. A lost change file is a gap in the recovery "
+    "window, which ends with the next snapshot."
+)
+
+
+def _parse_percentage(text: str) -> float:
+    digits = text.strip().removesuffix("%")
+    if not digits.replace(".", "", 1).isdecimal() or not 0 <= float(digits) <= 100:
+        raise ValueError(f"`{text}` is not a part such as 5%")
+    return float(digits) / 100
+
+
+PERCENTAGE = ParsedValue("share", _parse_percentage)
+_read_data_option = click.option(
+    "--read-data", "read_fraction", type=PERCENTAGE, metavar="PERCENT", default="0%", help="Read this part of all data."
+)
+
+
+def _select_repository(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+    # As in `repair` and `copy`, a single word means a directory if that exists.
+    if value and Path(value).is_dir():
+        value = require_repository_address(value)
+    return skip_coordinator_for_address(ctx, param, value)
+
+
+@click.command("check")
+@click.argument(
+    "repository", type=NAMED_REPOSITORY, required=False, is_eager=True, callback=_select_repository, metavar="[ADDRESS]"
+)
+@_read_data_option
+@click.option(
+    "--snapshot",
+    "snapshot_id",
+    shell_complete=complete_snapshots,
+    metavar="ID",
+    help="Check only this snapshot or `latest`, and read all of its records.",
+)
+@click.option(
+    "--locks", "locks_only", is_flag=True, help="With --snapshot: check its object locks instead of its data."
+)
+@add_source_cluster_option
+@key_file_option()
+@coordinator_option
+@pass_source
+@pass_output
+def run_repository_check(
+    output: Output, source: Source, read_fraction: float, snapshot_id: str | None, locks_only: bool
+) -> None:
+    """Check that all backups, or one snapshot, are intact.
+
+    $ quiesce repository check s3://backups/shop --read-data 5%
+
+    The command looks for missing objects, and shows the size of the repository. With --read-data, each run continues
+    where the last one stopped, so 20 runs with 5% read everything once. The exit code is 8 if there is damage.
+
+    The coordinator can check a single snapshot for you, so that you need no key. For that, omit ADDRESS or give the
+    name of a repository.
+    """
+    if snapshot_id is None and (locks_only or source.source_cluster):
+        raise click.UsageError("--locks and --source-cluster need --snapshot.")
+    if snapshot_id is not None and read_fraction:
+        raise click.UsageError("--read-data applies to a whole repository. Omit it, or omit --snapshot.")
+    if not source.is_direct:
+        refuse_unused_key_file()
+        if snapshot_id is None or locks_only:
+            raise click.UsageError(
+                f"This check needs the address of the repository, because {KEYS_STAY_IN_COORDINATOR}. "
+                "The coordinator can check the data of one snapshot: `quiesce repository check --snapshot latest`"
+            )
+    if snapshot_id is None:
+        _check_whole_repository(output, source.repository, read_fraction)
+    elif locks_only:
+        _check_object_locks(output, open_repository(source.repository), snapshot_id, source.source_cluster)
+    else:
+        _check_snapshot(output, source, snapshot_id)
+
+
+def _check_snapshot(output: Output, source: Source, snapshot_id: str) -> None:
+    route = open_route(source)
+    snapshot_id = route.resolve_id(snapshot_id)
+    with output.show_progress("Check", unit="pages") as bar:
+        result = route.verify(snapshot_id, bar.update)
+    amounts = f"{format_amount(result.pages_total, 'pages')} checked, {format_size(result.bytes_read)} read"
+    output.print_result(result, f"Snapshot {snapshot_id} is complete: {amounts}.", id=snapshot_id, intact=True)
+
+
+def _check_object_locks(output: Output, repository: Repository, snapshot_id: str, source_cluster: str) -> None:
+    # Imported here, because the library takes time to load.
+    from quiesce_core.repository.maintenance.lock_check import check_locks
+
+    manifest = find_snapshot(repository, snapshot_id, source_cluster)
+    with output.show_progress("Check locks", unit="objects") as bar:
+        until_ms = check_locks(repository, manifest, bar.update)
+    resolved_id = manifest.snapshot_id
+    text = f"All objects of snapshot {resolved_id} are locked until {format_time(until_ms)}."
+    if until_ms <= clock_ms():
+        text = f"The locks of snapshot {resolved_id} ended at {format_time(until_ms)}."
+    output.print_result({"id": resolved_id, "locked_until": format_rfc3339(until_ms)}, text)
+
+
+def _check_whole_repository(output: Output, repository: str, read_fraction: float) -> None:
+    opened_repository = open_repository(repository)
+    with output.show_progress("Check", unit="bytes") as bar:
+        report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
+    protection, compression = opened_repository.protection, opened_repository.compression
+    lines = {
+        "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
+        "Deduplication": _format_savings(report.unique_bytes, report.raw_bytes),
+        "Compression": f"{_format_savings(report.compressed_bytes, report.unique_bytes)} ({compression} and deltas)",
+        "Archive": f"{format_size(report.change_bytes)} in {format_amount(report.change_files, 'change files')}",
+        "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.objects, 'objects')}",
+        "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots prune` removes "
+        f"{format_size(report.garbage_bytes)} after a grace period",
+        "Read": format_size(report.read_bytes),
+        "Damaged": _format_object_count(len(report.damages)),
+        "Protection": format_protection(protection.encrypted, protection.lock_days),
+    }
+    if not report.change_files:
+        del lines["Archive"]
+    output.print_result(report, format_properties(lines), compression=compression, protection=protection.to_message())
+    if opened_repository.encrypted and opened_repository.encrypted.keyring.read_only:
+        output.print_message(
+            "Only the recovery kit opens this repository, so backups fail. "
+            f"`{format_repair_command(repository)}` puts `format.json` and the keys back."
+        )
+    is_only_archived = all(isinstance(damage.error, ObjectArchived) for damage in report.damages)
+    next_step = "thaw these objects" if is_only_archived else f"`quiesce repository repair {shlex.quote(repository)}`"
+    _report_and_raise_damages(output, report.damages, f"Next step: {next_step}")
+
+
+def _format_savings(bytes_after: int, bytes_before: int) -> str:
+    return f"saves {1 - bytes_after / bytes_before if bytes_before else 0:.1%}, {format_size(bytes_after)} left"
+
+
+def _format_object_count(count: int) -> str:
+    return format_amount(count, "objects") if count else "nothing"
+
+
+def _report_and_raise_damages(output: Output, damages: list[ObjectDamage], next_step: str) -> None:
+    """Show the damaged objects. Raises the first error if there are any."""
+    for damage in damages:
+        needed_by = f"the archive of cluster {damage.archive}" if damage.archive else ", ".join(damage.snapshots)
+        output.print_message(f"Needed by {needed_by or 'unknown snapshots'}: {damage.error.message()}")
+    if damages:
+        output.print_message(next_step)
+        raise damages[0].error
+
+
+@click.command("repair")
+@click.argument("repository", type=REPOSITORY, metavar="ADDRESS")
+@click.option("--from", "source", type=REPOSITORY, metavar="ADDRESS", help="A repository with copies of the snapshots.")
+@_read_data_option
+@key_file_option()
+@pass_output
+def run_repository_repair(output: Output, repository: str, source: str | None, read_fraction: float) -> None:
+    """Replace damaged and missing objects. Nothing is deleted.
+
+    $ quiesce repository repair s3://backups/shop --from /mnt/copy
+
+    The damage is that which `quiesce repository check` finds. An object is replaced by a copy from the other
+    repository, or by equal data from other snapshots of the same repository. If the key file is the recovery
+    kit, a lost `format.json` and lost keys are put back, too.
+    """
+    kit = read_configured_key_file().kit
+    kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())
+    key_objects = restore_key_objects(kit, repository, clock_ms(), file=kit_file) if kit else []
+    opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
+    with output.show_progress("Check", unit="bytes") as bar:
+        report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
+    repaired = sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)])
+    lines = {
+        "Repaired": _format_object_count(len(repaired)),
+        "Still damaged": _format_object_count(len(report.remaining_damages)),
+    }
+    output.print_result(report, format_properties(lines), repaired=repaired)
+    _report_and_raise_damages(output, report.remaining_damages, _AFTER_REPAIR_HINT)
