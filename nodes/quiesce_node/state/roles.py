@@ -8,15 +8,15 @@ from __future__ import annotations
 
 from quiesce import reasons
 from quiesce.errors import InvalidRequest
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records.changes import ChangePosition
-from quiesce.v1.change_pb2 import (
+from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_DEMOTED,
     CLUSTER_ROLE_PRIMARY,
     CLUSTER_ROLE_STANDBY,
     LogEvent,
     Replication,
 )
-from quiesce.v1.peer_pb2 import Command
 from quiesce_core.base.cluster_role import build_read_only_error
 from quiesce_core.schema.system import SYSTEM
 from quiesce_node.state import change_log, used_ids

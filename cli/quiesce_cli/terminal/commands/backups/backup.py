@@ -13,8 +13,8 @@ from quiesce.client.coordinator.backups import DrainMode
 from quiesce.errors import Unavailable, suppress_errors
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
-from quiesce.v1.backup_pb2 import BackupCandidate
-from quiesce.v1.job_pb2 import JOB_KIND_DRILL, JOB_KIND_RECOVERY, Job, JobProgress, JobState
+from quiesce.v1.backups_pb2 import BackupCandidate
+from quiesce.v1.jobs_pb2 import JOB_KIND_DRILL, JOB_KIND_RECOVERY, Job, JobProgress, JobState
 from quiesce_cli.json_forms import format_enum
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.drills import follow_drill, format_drill
