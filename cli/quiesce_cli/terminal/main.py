@@ -40,7 +40,7 @@ _COMMANDS = {
     "undo": ("commands.backups.undo:undo_statement", "Find a statement, and revert it."),
     "console": ("console.command:run_console", "Run SQL on the cluster, or on a snapshot."),
     "policies": ("commands.backups.policies:policies_group", "Schedule backups, and set their retention."),
-    "jobs": ("commands.backups.backup:jobs_group", "Watch backups, recoveries and drills, or cancel a job."),
+    "jobs": ("commands.backups.job_commands:jobs_group", "Watch backups, recoveries and drills, or cancel a job."),
     "drill": ("commands.backups.drills:run_drill", "Test that a snapshot can be restored."),
     "repository": (
         "commands.backups.repository:repository_group",

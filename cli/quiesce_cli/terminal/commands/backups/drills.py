@@ -10,8 +10,7 @@ import click
 from quiesce.records.recovery_target import format_point
 from quiesce.rpc.conversion import stream_protos
 from quiesce.text import format_duration, format_size, format_time
-from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress
-from quiesce_cli.json_forms import format_enum
+from quiesce.v1.jobs_pb2 import JOB_STATE_SUCCEEDED, Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator
 from quiesce_cli.terminal.commands.backups.policies import assert_option
 from quiesce_cli.terminal.completion import complete_policies, complete_snapshots
