@@ -122,7 +122,7 @@ def test_kit_reads_a_repository_without_format_file_and_keys(repository: str) ->
     [
         "status --repository ./main",
         "snapshots --repository ./main",
-        "repository check main --snapshot latest",
+        "repository check ./main --snapshot latest",
         "repository keys list main",
         "restore latest --repository ./main --data restored --dry-run",
     ],

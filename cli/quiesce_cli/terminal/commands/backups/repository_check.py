@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -59,16 +60,14 @@ _read_data_option = click.option(
 )
 
 
-def _select_repository(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    # As in `repair` and `copy`, a single word means a directory if that exists.
-    if value and Path(value).is_dir():
-        value = require_repository_address(value)
-    return skip_coordinator_for_address(ctx, param, value)
-
-
 @click.command("check")
 @click.argument(
-    "repository", type=NAMED_REPOSITORY, required=False, is_eager=True, callback=_select_repository, metavar="[ADDRESS]"
+    "repository",
+    type=NAMED_REPOSITORY,
+    required=False,
+    is_eager=True,
+    callback=skip_coordinator_for_address,
+    metavar="[ADDRESS]",
 )
 @_read_data_option
 @click.option(
@@ -103,6 +102,9 @@ def run_repository_check(
         raise click.UsageError("--locks and --source-cluster need --snapshot.")
     if snapshot_id is not None and read_fraction:
         raise click.UsageError("--read-data applies to a whole repository. Omit it, or omit --snapshot.")
+    if snapshot_id is None and source.repository:
+        # As in `repair` and `copy`, a single word can only mean a directory here.
+        source = replace(source, repository=require_repository_address(source.repository))
     if not source.is_direct:
         refuse_unused_key_file()
         if snapshot_id is None or locks_only:

@@ -141,6 +141,7 @@ class _LocalCluster:
 )
 @click.option(
     "--first-port",
+    cls=AdvancedOption,
     type=FIRST_PORT,
     metavar="PORT",
     default=7100,
