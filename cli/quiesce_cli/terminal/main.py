@@ -14,7 +14,6 @@ import click
 from click.shell_completion import CompletionItem, add_completion_class
 
 from quiesce_cli.terminal.commands.completion import COMPLETION_CLASSES
-from quiesce_cli.terminal.habits import add_habit_hint
 from quiesce_cli.terminal.options import AddressOption, build_context_option, build_help_all_option, build_output_option
 from quiesce_cli.terminal.output import Output
 from quiesce_core.base import event_log
@@ -188,6 +187,8 @@ def run(arguments: Sequence[str] | None = None) -> int:
     try:
         outcome = cli.main(arguments, prog_name="quiesce", obj=output, standalone_mode=False)
     except click.ClickException as error:
+        from quiesce_cli.terminal.habits import add_habit_hint
+
         failure = add_habit_hint(error, sys.argv[1:] if arguments is None else arguments)
         if output.json:
             output.print_json_error("USAGE", failure.format_message(), failure.exit_code)

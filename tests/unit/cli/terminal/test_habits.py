@@ -51,7 +51,9 @@ def test_hint_fits_the_command(line: str, hint: str, read_error: ReadError) -> N
     assert hint in read_error(line)
 
 
-def test_each_command_habit_names_a_command_that_parses(read_error: ReadError) -> None:
+def test_each_command_habit_names_a_command_that_parses(read_error: ReadError, monkeypatch: pytest.MonkeyPatch) -> None:
+    # For `--version`, it would start a process.
+    monkeypatch.setattr("platform.platform", lambda: "Linux")
     for command, habits in COMMAND_HABITS.items():
         assert run([*command.replace("ADDRESS", "/backups").split(), "--help"]) == 0, command
         for habit in habits:
