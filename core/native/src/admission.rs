@@ -69,7 +69,9 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
             }
             may_lead
         }
-        MsgAppendResponse => message.reject || !is_current_term || message.index <= last_index,
+        MsgAppendResponse if !is_current_term => true,
+        MsgAppendResponse if message.reject => !is_stale_rejection(raft, message),
+        MsgAppendResponse => message.index <= last_index,
         MsgHeartbeatResponse => true,
         MsgRequestVote | MsgRequestPreVote => message.log_term < message.term,
         MsgRequestVoteResponse | MsgRequestPreVoteResponse => is_persisted,
@@ -90,6 +92,23 @@ pub fn admit(raft: &Raft<LogView>, sender: u64, message: &mut Message) -> Admiss
     } else {
         Admission::Refuse
     }
+}
+
+/// Whether a rejection asks for entries that its sender has acknowledged.
+///
+/// raft-rs 0.7 would send these entries again, or start a state transfer if they are compacted
+/// (tikv/raft-rs#557). A follower that has really lost them finds out through `Admission::Claim`.
+fn is_stale_rejection(raft: &Raft<LogView>, message: &Message) -> bool {
+    let Some(progress) = raft.prs().get(message.from) else {
+        return false;
+    };
+    // This is how raft-rs computes the next index, in `handle_append_response` and `maybe_decr_to`.
+    let mut hint = message.reject_hint;
+    if message.log_term > 0 {
+        (hint, _) = raft.raft_log.find_conflict_by_term(hint, message.log_term);
+    }
+    let next_index = message.index.min(hint + 1);
+    next_index <= progress.matched
 }
 
 fn is_addressed(raft: &Raft<LogView>, sender: u64, message: &Message) -> bool {

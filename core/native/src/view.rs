@@ -172,6 +172,19 @@ impl LogView {
         }
         copied
     }
+
+    /// Copies the entries of [low, high) without their data.
+    fn copy_headers(&self, low: u64, high: u64) -> Vec<Entry> {
+        let from = (low - self.first()) as usize;
+        let to = (high - self.first()) as usize;
+        let headers = self.entries.range(from..to).map(|entry| Entry {
+            entry_type: entry.entry_type,
+            term: entry.term,
+            index: entry.index,
+            ..Entry::default()
+        });
+        headers.collect()
+    }
 }
 
 impl Storage for LogView {
@@ -187,7 +200,7 @@ impl Storage for LogView {
         low: u64,
         high: u64,
         max_size: impl Into<Option<u64>>,
-        _context: GetEntriesContext,
+        context: GetEntriesContext,
     ) -> Result<Vec<Entry>> {
         if low < self.first() {
             return Err(Error::Store(StorageError::Compacted));
@@ -197,7 +210,14 @@ impl Storage for LogView {
             "entries up to {high} asked of a log that ends at {}",
             self.last()
         );
-        Ok(self.slice(low, high, max_size.into()))
+        let max_bytes = max_size.into();
+        let is_for_follower = context.can_async();
+        // Before an election, raft-rs 0.7 reads all unapplied entries at once, only to look for a
+        // membership change among their types (tikv/raft-rs#530). Its other reads have a limit.
+        if max_bytes.is_none() && !is_for_follower {
+            return Ok(self.copy_headers(low, high));
+        }
+        Ok(self.slice(low, high, max_bytes))
     }
 
     fn term(&self, index: u64) -> Result<u64> {

@@ -55,6 +55,9 @@ class Invariants:
                 self.claim(node, status.commit, term)
 
     def _check_leader(self, node: SimulatedNode, status: Status) -> None:
+        # See tikv/raft-rs#557 in decision 0001.
+        for peer, match_index, next_index, _ in status.progress:
+            require(next_index > match_index, f"node {node.id} sends entries that node {peer} has acknowledged")
         other = self.leaders.get(status.term)
         if other == node.id:
             return

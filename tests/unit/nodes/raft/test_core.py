@@ -1,7 +1,10 @@
+import os
 from collections.abc import Iterable
+from pathlib import Path
 
 import pytest
 
+from dev.benchmarks.memory_use import read_peak_bytes
 from quiesce_core._native import RaftCore, describe_snapshot, snapshot_members
 
 FOLLOWER, LEADER = 1, 3
@@ -20,6 +23,11 @@ def step_ready(one: RaftCore) -> list[tuple[int, bytes]]:
     while (ready := one.ready()) is not None:
         sent += [*ready.messages, *ready.persisted_messages, *one.advance().messages]
     return sent
+
+
+def deliver(cores: dict[int, RaftCore], *, sender: int, receiver: int) -> None:
+    """Deliver the messages of one core to another. Its messages to other cores are lost."""
+    cores[receiver].step(sender, [message for to, message in step_ready(cores[sender]) if to == receiver])
 
 
 def matches(leader: RaftCore) -> dict[int, int]:
@@ -364,3 +372,63 @@ def test_stale_leader_does_not_confirm_minority_read():
     asked_others, indexes = request_read_index(cores, reader=2, leader=1)
     assert sorted(asked_others) == [2, 3, 4, 5]
     assert indexes == []
+
+
+# --- faults of raft-rs 0.7: see docs/decisions/0001-consensus.md
+
+
+def test_delayed_rejection_causes_no_state_transfer():
+    """tikv/raft-rs#557."""
+    cores = create_elected_cluster()
+    leader = cores[1]
+    # Node 3 misses entry 7, so it rejects the append that follows its next heartbeat.
+    leader.propose([b"a"])
+    exchange(cores, lose=(1, 3))
+    leader.tick()
+    deliver(cores, sender=1, receiver=3)
+    deliver(cores, sender=3, receiver=1)
+    deliver(cores, sender=1, receiver=3)
+    [(_, rejection)] = step_ready(cores[3])
+
+    # While that rejection is delayed, node 3 catches up, and the leader compacts its log.
+    settle(cores)
+    assert matches(leader)[3] == 7
+    leader.compact(7)
+
+    leader.report_unreachable(3)
+    leader.step(3, [rejection])
+    assert leader.snapshot_wanted() is None
+    leader.propose([b"b"])
+    exchange(cores)
+    assert matches(leader)[3] == 8
+
+
+def test_campaign_does_not_copy_unapplied_entries():
+    """tikv/raft-rs#530."""
+    # glibc maps new memory for a block above 32 MiB, so a copy of this entry would raise the peak.
+    entry_bytes = 40 << 20
+    cores = create_elected_cluster()
+    del cores[3]
+    cores[1].propose([b"x" * entry_bytes])
+    exchange(cores)
+    assert cores[2].status().applied < cores[2].status().commit == 7
+
+    # This resets the peak to the current size. See proc_pid_clear_refs(5).
+    Path("/proc/self/clear_refs").write_text("5")
+    peak_bytes = read_peak_bytes(os.getpid())
+    cores[2].campaign()
+    assert read_peak_bytes(os.getpid()) - peak_bytes < entry_bytes // 2
+    assert cores[2].status().role != FOLLOWER
+
+
+def test_unapplied_membership_change_prevents_campaign():
+    cores = create_elected_cluster()
+    settle(cores)
+    cores[1].propose([b"a"])
+    assert cores[1].propose_membership("add_learner", 4, b"x")
+    exchange(cores)
+    cores[2].campaign()
+    assert cores[2].status().role == FOLLOWER
+    cores[2].advance_apply_to(cores[2].status().commit)
+    cores[2].campaign()
+    assert cores[2].status().role != FOLLOWER
