@@ -1,4 +1,7 @@
-"""RocksDB with the options, column families and errors that Quiesce uses."""
+"""RocksDB with the options, column families and errors that Quiesce uses.
+
+Decision 0201 lists the faults of rocksdict that this module works around.
+"""
 
 from __future__ import annotations
 
@@ -108,8 +111,10 @@ class Cursor:
     So use `cursor.rows` each time, and never keep it in a variable.
     """
 
-    def __init__(self, rows: RdictIter) -> None:
+    def __init__(self, rows: RdictIter, upper_bound: bytes | None = None) -> None:
         self.rows = rows
+        # The iterator points into this object. See `Engine.open_iterator`.
+        self._upper_bound = upper_bound
 
     def close(self) -> None:
         """Release the iterator."""
@@ -258,6 +263,9 @@ class Engine:
         """Return an iterator over the current entries before the key `end`.
 
         It keeps RocksDB open even after `close`. For an engine that writes, use `open_cursor`.
+
+        The caller must keep a reference to `end` while it uses the iterator. rocksdict 0.3.29 keeps only a pointer, so
+        the iterator would otherwise compare keys with freed memory.
         """
         read_options = ReadOptions()
         read_options.set_iterate_upper_bound(end)
@@ -274,7 +282,7 @@ class Engine:
 
     def open_cursor(self, family: str, end: bytes) -> Cursor:
         """Return a cursor over the current entries before the key `end`. It is closed with the engine."""
-        cursor = Cursor(self.open_iterator(family, end))
+        cursor = Cursor(self.open_iterator(family, end), upper_bound=end)
         self._cursors.add(cursor)
         return cursor
 

@@ -494,3 +494,19 @@ def test_packed_records_match_protobuf_encoding(rows: list[tuple[int, int, int, 
 def test_malformed_row_is_damage(key: bytes, value: bytes) -> None:
     with pytest.raises(DamagedStore, match="no record"):
         list(pack_record_range(SimulatedIterator(Table({key: value}, 0)), b"", b"\xff", Path("store"), None))
+
+
+def test_cursor_keeps_its_upper_bound(tmp_path: Path) -> None:
+    engine = Engine(tmp_path)
+    key_bytes = 300
+    batch = engine.create_batch()
+    engine.add_changes(batch, {RECORDS: {b"b": b"", b"d": b""}})
+    engine.write(batch)
+    cursor = engine.open_cursor(RECORDS, b"c" * key_bytes)
+    # If the bound was freed, one of these objects takes its memory.
+    lower_keys = [b"a" * key_bytes for _ in range(10_000)]
+    cursor.rows.seek(lower_keys[0])
+    assert cursor.rows.valid()
+    cursor.rows.next()
+    assert not cursor.rows.valid()
+    engine.close()
