@@ -29,7 +29,9 @@ jobs:
       - name: Check that the tag is the version
         if: github.ref_type == 'tag'
         run: |
-          grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" pyproject.toml
+          for file in pyproject.toml core/pyproject.toml client/pyproject.toml; do
+            grep -Fx "version = \"${GITHUB_REF_NAME#v}\"" "$file"
+          done
           grep -Fx "version: ${GITHUB_REF_NAME#v}" deploy/helm/quiesce/Chart.yaml
       # On the newer glibc of the runner, Rust's library would use symbols that manylinux_2_34 lacks.
       - name: Build the wheels and the packages on Debian 12

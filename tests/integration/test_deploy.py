@@ -326,15 +326,30 @@ def test_the_dashboard_has_the_form_that_grafana_imports(project_root: Path) -> 
     assert len({panel["id"] for panel in board["panels"]}) == len(board["panels"])
 
 
+@pytest.fixture
+def distributions(project_root: Path) -> dict[str, dict[str, Any]]:
+    """The table `project` of each pyproject.toml, by the name of its distribution."""
+    paths = [project_root / folder / "pyproject.toml" for folder in (".", "core", "client")]
+    projects = [tomllib.loads(path.read_text())["project"] for path in paths]
+    return {project["name"]: project for project in projects}
+
+
+def test_distributions_and_chart_have_one_version(project_root: Path, distributions: dict[str, dict[str, Any]]) -> None:
+    version = YAML(typ="safe").load(project_root / "deploy/helm/quiesce/Chart.yaml")["version"]
+    assert {project["version"] for project in distributions.values()} == {version}
+    # They use each other's internal modules, so pip must not combine different versions.
+    assert f"quiesce=={version}" in distributions["quiesce-core"]["dependencies"]
+    assert f"quiesce=={version}" in distributions["quiesce-server"]["dependencies"]
+    assert f"quiesce-core=={version}" in distributions["quiesce-server"]["dependencies"]
+
+
 @pytest.mark.parametrize("lock", ["requirements.lock", "deploy/requirements.lock"])
-def test_the_lock_files_have_each_dependency_in_a_version_that_fits(project_root: Path, lock: str) -> None:
+def test_the_lock_files_have_each_dependency_in_a_version_that_fits(
+    project_root: Path, distributions: dict[str, dict[str, Any]], lock: str
+) -> None:
     pyproject = tomllib.loads((project_root / "pyproject.toml").read_text())
-    project = pyproject["project"]
-    client = tomllib.loads((project_root / "quiesce" / "pyproject.toml").read_text())["project"]
-    # The server needs the client of its own version, which comes from this repository.
-    assert client["version"] == project["version"]
-    project["dependencies"].remove(f"quiesce=={client['version']}")
-    wanted = [Requirement(text) for text in project["dependencies"] + client["dependencies"]]
+    requirements = [Requirement(text) for project in distributions.values() for text in project["dependencies"]]
+    wanted = [requirement for requirement in requirements if requirement.name not in distributions]
     if lock == "requirements.lock":
         wanted += [Requirement(text) for group in pyproject["dependency-groups"].values() for text in group]
     locked = re.findall(r"^([\w.-]+)==(\S+)", (project_root / lock).read_text(), re.MULTILINE)

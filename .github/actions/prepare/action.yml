@@ -14,7 +14,7 @@ runs:
         cache-dependency-path: requirements.lock
     - uses: Swatinem/rust-cache@v2
       with:
-        workspaces: native
+        workspaces: core/native
     - name: Update the package lists, and allow the user namespaces of the chaos test
       shell: bash
       run: |

@@ -34,10 +34,10 @@ def no_database_chosen() -> None: ...
 @row(
     NotApplied,
     Status.FAILED_PRECONDITION,
-    message="MATCHES needs the distribution quiesce-server, and only the client is installed.",
-    remedy="Install the wheel of quiesce-server into this environment, or use LIKE.",
+    message="MATCHES needs the distribution quiesce-core, and only the client is installed.",
+    remedy="Install the wheel of quiesce-core into this environment, or use LIKE.",
 )
-def server_distribution_missing() -> None: ...
+def core_distribution_missing() -> None: ...
 
 
 @row(

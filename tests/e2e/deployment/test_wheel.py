@@ -140,7 +140,7 @@ def test_tutorial_program_runs_with_the_client_alone(cluster: Installation, clie
     example = program((ROOT / "docs/tutorial.md").read_text())
     assert example.expected
     assert not example.missing(run_program(example.text))
-    assert "quiesce-server" in run_program(_MATCHES_PROGRAM)
+    assert "quiesce-core" in run_program(_MATCHES_PROGRAM)
 
 
 def test_mypy_sees_the_types_of_the_client(client_environment: Path, tmp_path: Path) -> None:

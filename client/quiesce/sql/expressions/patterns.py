@@ -87,7 +87,7 @@ class RegexMatcher:
         """Return whether a whole text matches a regular expression in Java's syntax. Other values never match.
 
         Raises:
-            ServerDistributionMissing: only the client is installed.
+            CoreDistributionMissing: only the client is installed.
             UnfitValue: the regular expression is invalid, is not supported, or takes too long to compile.
         """
         if not is_string(text) or not is_string(regex):
@@ -101,7 +101,7 @@ class RegexMatcher:
             # The only import from a higher layer. The engine is native code, which the client's wheel does not have.
             from quiesce_core.schema.patterns import build_pattern
         except ModuleNotFoundError:
-            raise reasons.server_distribution_missing() from None
+            raise reasons.core_distribution_missing() from None
         result, steps = build_pattern(regex, _MAX_AUTOMATON_BYTES, self._remaining_steps)
         if steps > self._remaining_steps and self._tests:
             result = f"together with {len(self._tests):,} others in this query, it takes too long to compile"

@@ -68,7 +68,8 @@ def test_help_lists_every_command_and_imports_none() -> None:
         "from quiesce_cli.terminal.main import cli\n"
         "try: cli(['--help'])\n"
         "except SystemExit: pass\n"
-        "loaded = [m for m in sys.modules if m.startswith(('grpc', 'rich', 'rocksdict', 'nodes', 'coordinator'))]\n"
+        "slow = ('grpc', 'rich', 'rocksdict', 'quiesce_node', 'quiesce_coordinator')\n"
+        "loaded = [m for m in sys.modules if m.startswith(slow)]\n"
         "assert not loaded, loaded\n"
     )
     found = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)

@@ -47,7 +47,7 @@ def test_unusable_patterns_are_refused() -> None:
 
 def test_matches_names_the_missing_distribution(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "quiesce_core.schema.patterns", None)
-    with raises_error(reasons.server_distribution_missing, match="quiesce-server"):
+    with raises_error(reasons.core_distribution_missing, match="quiesce-core"):
         RegexMatcher().matches("a", "a")
     assert matches_like_pattern("a", "?")
 
