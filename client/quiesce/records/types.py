@@ -13,7 +13,7 @@ from typing import Any, Self, TypeGuard, overload
 
 from quiesce.errors import InvalidRequest
 from quiesce.records.identifiers import StructuredId
-from quiesce.v1 import record_pb2
+from quiesce.v1 import records_pb2
 
 # Record clusters that OrientDB's engine fills by itself. Exports and imports skip their records.
 ENGINE_CLUSTERS = frozenset({"internal", "index", "manindex", "orids"})
@@ -24,6 +24,8 @@ MAX_POSITION = (1 << 63) - 1
 MAX_CHOSEN_POSITION = (1 << 62) - 1
 # OrientDB refuses these characters in field names: they separate names and types in @fieldTypes, and words in queries.
 FORBIDDEN_NAME_CHARACTERS = frozenset(" ,=:")
+# A vertex lists its edges in fields whose names begin with these prefixes, such as `out_Knows`.
+EDGE_FIELD_PREFIXES = ("out_", "in_")
 
 # Negative numbers are allowed: OrientDB writes `#-1:-1` for a link without a target.
 _RID_PATTERN = re.compile(r"#(-?[0-9]{1,10}):(-?[0-9]{1,19})\Z")
@@ -84,13 +86,13 @@ class RID(StructuredId[tuple[int, int]]):
         return self.parts[1]
 
     @classmethod
-    def from_proto(cls, message: record_pb2.RecordId | record_pb2.Record) -> RID:
+    def from_proto(cls, message: records_pb2.RecordId | records_pb2.Record) -> RID:
         """Return the id in a protocol message."""
         return cls(message.cluster, message.position)
 
-    def to_proto(self) -> record_pb2.RecordId:
+    def to_proto(self) -> records_pb2.RecordId:
         """Convert to the protocol message."""
-        return record_pb2.RecordId(cluster=self.cluster, position=self.position)
+        return records_pb2.RecordId(cluster=self.cluster, position=self.position)
 
 
 def _build_rid_error(value: object) -> InvalidRequest:

@@ -18,7 +18,7 @@ from quiesce.records.schema import Schema
 from quiesce.records.types import ENGINE_CLUSTERS
 from quiesce.text import format_amount
 from quiesce.unicode import to_lower_case
-from quiesce.v1.database_pb2 import ClassDefinition, Database, RecordCluster
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, RecordCluster
 from quiesce_core._native import KnownRecords
 from quiesce_core.orientdb.json_text import escape_double_quotes_in_regexp, replace_double_quotes_in_default
 from quiesce_core.orientdb.options import ImportOptions, is_class_selected, is_cluster_selected
@@ -37,7 +37,7 @@ from quiesce_core.orientdb.sections import (
     parse_info,
     parse_schema,
 )
-from quiesce_core.records.lossless_json import JsonPairs, parse_json, to_json
+from quiesce_core.records.lossless_json import JsonPairs, format_json, parse_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -268,7 +268,7 @@ def _parse_section_into_survey(survey: ExportSurvey, section: ExportSection) -> 
 
 def _normalize_json(text: bytes) -> bytes:
     try:
-        return compact_json(to_json(parse_json(text)).encode())
+        return compact_json(format_json(parse_json(text)).encode())
     except (ValueError, RecursionError, msgspec.DecodeError) as error:
         raise SectionParseError(str(error)) from error
 
@@ -339,7 +339,7 @@ def _restore_preserved_sections(survey: ExportSurvey) -> None:
         return
     survey.preserved.pop("info", None)
     for name, value in sections:
-        survey.preserved[name] = to_json(value).encode()
+        survey.preserved[name] = format_json(value).encode()
 
 
 def select_for_import(survey: ExportSurvey, options: ImportOptions) -> None:
