@@ -279,7 +279,8 @@ def test_image_sources_exist_and_are_not_ignored(compose: dict[str, Any], projec
     assert len(copied) > 7
     for path in copied:
         assert (project_root / path).exists()
-        assert path in kept
+        # Of core/native, only the sources are kept, not the output of a build.
+        assert any(Path(kept_path).is_relative_to(path) for kept_path in kept), path
 
 
 def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
