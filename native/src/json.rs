@@ -116,7 +116,11 @@ fn decode_escape(escape: &[u8]) -> Option<char> {
 /// Appends a text as a JSON string.
 pub fn push_string(text: &str, json: &mut Vec<u8>) {
     json.push(b'"');
-    for byte in text.bytes() {
+    let (plain, rest) = text
+        .as_bytes()
+        .split_at(skip_plain_words(text.as_bytes(), 0));
+    json.extend_from_slice(plain);
+    for &byte in rest {
         match byte {
             b'"' | b'\\' => json.extend([b'\\', byte]),
             0..=0x1f => json.extend(format!("\\u{byte:04x}").bytes()),

@@ -72,8 +72,8 @@ mod _native {
     use super::export::{cut_records, maybe_dated, maybe_untyped_links, KnownRecords, RecordTexts};
     #[pymodule_export]
     use super::graph::{
-        change_links, complete_edge, find_used_edge_field, keep_edge_fields, read_edge_ends,
-        EdgeFieldConflict, UneditableBody,
+        complete_edge, find_used_edge_field, keep_edge_fields, read_edge_ends, EdgeFieldConflict,
+        InvalidEnd, LinkTable, UneditableBody,
     };
     #[pymodule_export]
     use super::index_keys::index_keys;

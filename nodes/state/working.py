@@ -7,7 +7,8 @@ that order.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import filterfalse
 from types import MappingProxyType
 
 from msgspec.structs import replace
@@ -231,6 +232,29 @@ class WriteSet:
             value = self.previous[key] = self.pending.get(RECORDS, key)
         return value  # type: ignore[return-value]
 
+    def read_record_chunks(self, keys: Iterable[bytes], chunk_bytes: int) -> Iterator[Changes]:
+        """Do the work of `get_record` for many keys. Each chunk ends with the record that reaches `chunk_bytes`.
+
+        `Engine.get_many` cannot be used, because it has no limit on the size of its result.
+        """
+        pending = self.pending.families[RECORDS]
+        engine = self.pending.engine
+        chunk: Changes = {}
+        size_bytes = 0
+        for key in keys:
+            if key in self.records:
+                value = self.records[key]
+            else:
+                value = self.previous[key] = pending[key] if key in pending else engine.get(RECORDS, key)
+            chunk[key] = value
+            size_bytes += len(value or key)
+            if size_bytes >= chunk_bytes:
+                yield chunk
+                chunk = {}
+                size_bytes = 0
+        if chunk:
+            yield chunk
+
     def get_index_entry(self, key: bytes) -> bytes | None:
         """Return the value of an index entry as this command sees it."""
         value = self.indexes.get(key, UNCHANGED)
@@ -238,11 +262,14 @@ class WriteSet:
 
     def get_index_entries(self, keys: Iterable[bytes]) -> Changes:
         """Return the values of many index entries as this command sees them."""
-        own_changes, pending = self.indexes, self.pending.families[INDEXES]
-        values = {key: own_changes.get(key, pending.get(key, UNCHANGED)) for key in keys}
-        store_keys = [key for key, value in values.items() if value is UNCHANGED]
+        values: Changes = dict.fromkeys(keys)
+        changed: Changes = {}
+        for layer in (self.pending.families[INDEXES], self.indexes):
+            changed.update((key, layer[key]) for key in values.keys() & layer.keys())
+        store_keys = [key for key in values if key not in changed]
         values.update(zip(store_keys, self.pending.engine.get_many(INDEXES, store_keys), strict=True))
-        return values  # type: ignore[return-value]
+        values.update(changed)
+        return values
 
     def get_counter(self, database_id: int, cluster: int) -> tuple[int, int]:
         """Return (next position, number of records) of a record cluster as this command sees it."""
@@ -273,7 +300,7 @@ class WriteSet:
         families[META].update(self.meta)
         if self.previous:
             # A record that is pending already is replaced, so all edges at one vertex still share one store write.
-            rewritten = (self.records.get(key) for key in self.previous if key not in families[RECORDS])
+            rewritten = map(self.records.get, filterfalse(families[RECORDS].__contains__, self.previous))
             pending.rewritten_bytes += sum(map(len, filter(None, rewritten)))
         families[RECORDS].update(self.records)
         families[PAGES].update(self.pages)

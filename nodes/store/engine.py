@@ -21,6 +21,7 @@ from rocksdict import (
     Cache,
     Checkpoint,
     CompactOptions,
+    DataBlockIndexType,
     DBCompressionType,
     DBRecoveryMode,
     IngestExternalFileOptions,
@@ -672,6 +673,9 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(memtable_bytes // (4 if large_memtable else 16))
     options.set_max_write_buffer_number(3)
+    # Most keys that are read are not in a memtable. A Bloom filter saves the search for them.
+    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_memtable_whole_key_filtering(True)
     options.set_db_write_buffer_size(memtable_bytes)
     options.set_max_total_wal_size(2 * memtable_bytes)
     # With these sizes, a compaction takes about half of the workspace at most.
@@ -694,6 +698,8 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     table.set_block_size(16 << 10)
     table.set_bloom_filter(10, False)
     table.set_format_version(5)
+    # A hash table in each block replaces the binary search for a single key.
+    table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
     # Otherwise each table has one block for its index, and one for its filter. With a million records in a table, they
     # are too large for the cache, and every read of a record would read them from the disk: 0.4 ms instead of 0.02 ms.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())

@@ -11,7 +11,7 @@ DICTIONARY index: if another record had already taken over a key, the first reco
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from decimal import Decimal, InvalidOperation
 from itertools import islice, starmap
 
@@ -313,25 +313,31 @@ def build_key_extractor(index: IndexPlan) -> Callable[[bytes, bytes], list[bytes
 
 
 def parse_lookup_key(index: IndexPlan, key_json: bytes) -> bytes:
-    """Return the entry key for a JSON array with one value per field.
+    """Return the entry key for a JSON array with one value per field. Raises the errors of `parse_lookup_keys`."""
+    return parse_lookup_keys(index, [key_json])[0]
+
+
+def parse_lookup_keys(index: IndexPlan, json_keys: Collection[bytes]) -> list[bytes]:
+    """Return the entry keys for JSON arrays with one value per field.
 
     Raises:
-        InvalidRequest: it is not such an array, or a value does not fit its field.
+        InvalidRequest: a key is not such an array, or a value does not fit its field.
     """
     # Replicas store the outcome of a write, so it must not depend on where their interpreter stops a recursion.
-    if is_nested_too_deeply(key_json):
+    if any(is_nested_too_deeply(key_json) for key_json in json_keys if len(key_json) > MAX_NESTING):
         raise InvalidRequest(detail=f"the key is not a JSON array of at most {MAX_NESTING} levels")
     try:
-        values = _decode_json_array(key_json)
+        rows = list(map(_decode_json_array, json_keys))
     except (ValueError, msgspec.MsgspecError, InvalidOperation, RecursionError) as error:
         raise InvalidRequest(detail=f"the key is not a JSON array: {error}") from None
-    if len(values) != len(index.fields):
+    if wrong_counts := set(map(len, rows)) - {len(index.fields)}:
         raise InvalidRequest(
-            detail=f"index `{index.name}` has {len(index.fields)} fields, the key {len(values)} values"
+            detail=f"index `{index.name}` has {len(index.fields)} fields, the key {min(wrong_counts)} values"
         )
+    prefix = index.prefix
     try:
-        if index.encode_single is not None:
-            return index.prefix + index.encode_single(values[0])
-        return index.prefix + encode_key(index.fields, values)
+        if encode_single := index.encode_single:
+            return [prefix + encode_single(value) for [value] in rows]
+        return [prefix + encode_key(index.fields, values) for values in rows]
     except InvalidKeyValue as error:
         raise InvalidRequest(detail=f"index `{index.name}`: {error}") from None

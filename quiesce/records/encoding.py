@@ -87,7 +87,7 @@ def encode_key(values: Sequence[Any]) -> bytes:
         InvalidDocument: a value cannot be part of a key.
     """
     try:
-        return b"[" + b",".join(_encode_value(value)[0] for value in values) + b"]"
+        return b"[%b]" % b",".join([_encode_value(value)[0] for value in values])
     except _UnencodableValue as error:
         raise InvalidDocument(where="an index key", detail=str(error)) from None
 

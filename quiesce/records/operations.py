@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Protocol
 
 from quiesce.errors import InvalidRequest
@@ -140,20 +141,43 @@ def create_edge(
         >>> shop.get_one(ada.rid)["in_Admires"] == [written.rid]
         True
     """
-    document: dict[str, Any] = {"@class": arguments.check_text("class_name", class_name, "the name of an edge class")}
-    keys = {}
-    for direction, argument, end in (("out", "source", source), ("in", "target", target)):
-        if isinstance(end, Key):
-            keys[f"{direction}_key"] = {"index_name": end.index_name, "key": encode_key(end.values)}
-        else:
-            document[direction] = _get_vertex_id(argument, end)
+    arguments.check_text("class_name", class_name, "the name of an edge class")
+    operation = Operation.FromString(_encode_empty_edge(class_name))
+    edge = operation.create
+    document: dict[str, Any] = {}
+    if isinstance(source, Key):
+        _set_vertex_key(edge.out_key, source)
+    else:
+        document["out"] = _get_vertex_id("source", source)
+    if isinstance(target, Key):
+        _set_vertex_key(edge.in_key, target)
+    else:
+        document["in"] = _get_vertex_id("target", target)
     if fields is not None:
         if not isinstance(fields, Mapping) or "out" in fields or "in" in fields:
             raise arguments.build_argument_error("fields", "a dict without the keys `out` and `in`", fields)
         _check_same_class(fields, class_name)
-        document |= remove_assigned_keys(fields) | {"@class": class_name}
-    body = encode_document(document)
-    return arguments.build_operation("create", kind=_DOCUMENT, body=body, class_name=class_name, is_edge=True, **keys)
+        document |= remove_assigned_keys(fields)
+    if document:
+        document["@class"] = class_name
+        edge.body = encode_document(document)
+    return operation
+
+
+# A bulk load repeats a few classes, and decoding a message is much faster than building it.
+@lru_cache(maxsize=64)
+def _encode_empty_edge(class_name: str) -> bytes:
+    body = encode_document({"@class": class_name})
+    operation = arguments.build_operation("create", kind=_DOCUMENT, body=body, class_name=class_name, is_edge=True)
+    return operation.SerializeToString()
+
+
+def _set_vertex_key(message: record_pb2.VertexKey, key: Key) -> None:
+    message.key = encode_key(key.values)
+    try:
+        message.index_name = key.index_name
+    except ValueError:
+        raise arguments.build_argument_error("index_name", "valid Unicode", key.index_name) from None
 
 
 def _get_vertex_id(argument: str, end: Any) -> RID:

@@ -29,7 +29,7 @@ _OTHER_BYTES = bytes(byte for byte in range(256) if byte not in b"{[}]")
 # Characters that JSON allows in a field name, but msgspec does not.
 _NEEDS_ESCAPE = re.compile(r'["\\\x00-\x1f]')
 # A struct is the fastest decoder, but it compares each name in a body with all its fields.
-_MAX_STRUCT_FIELDS = 200
+MAX_STRUCT_FIELDS = 200
 # A body with more values besides the wanted ones is split first. It may have long lists, or repeat a name many times.
 _MAX_FURTHER_VALUES = 32
 
@@ -84,7 +84,7 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
     Numbers with a fraction or an exponent are returned as Decimal, with all their digits. A list or map in one of the
     `opaque_fields` may be returned as Raw, because its items take long to decode. The function raises InvalidDocument.
     """
-    fits_struct = len(fields) <= _MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
+    fits_struct = len(fields) <= MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
     decode_values = _make_struct_decoder(fields, Any) if fits_struct else None
     max_commas, names = len(fields) + _MAX_FURTHER_VALUES, ("@class", *fields)
     # Most classes never need it.

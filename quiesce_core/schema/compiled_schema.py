@@ -64,7 +64,7 @@ class CompiledSchema(Schema):
         super().__init__(definition)
         self.importing: bool = definition.state == IMPORTING
         # The plans of the classes that were written since this version of the schema, by name.
-        self.plans: dict[str, ClassPlan] = {}
+        self._plans: dict[str, ClassPlan] = {}
         self._cluster_plans: dict[int, ClassPlan | None] = {}
 
     @cached_property
@@ -154,13 +154,13 @@ class CompiledSchema(Schema):
         Raises:
             UnknownClass: there is no class with that name.
         """
-        plan = self.plans.get(class_name)
+        plan = self._plans.get(class_name)
         if plan is None:
             # Cache only the declared spelling of the name, because requests may use many others.
             name = self.get_class(class_name).name
-            plan = self.plans.get(name)
+            plan = self._plans.get(name)
             if plan is None:
-                plan = self.plans[name] = self._build_class_plan(self.list_class_and_superclasses(name))
+                plan = self._plans[name] = self._build_class_plan(self.list_class_and_superclasses(name))
         return plan
 
     def get_cluster_plan(self, cluster: int) -> ClassPlan | None:

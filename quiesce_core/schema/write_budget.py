@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -20,7 +20,7 @@ from quiesce.errors import BatchTooLarge, InvalidDocument
 from quiesce.indexing import MAX_ENTRIES, IndexPlan, InvalidKeyValue, KeyField, list_key_columns
 from quiesce.limits import RECORD_KEYS_WORK, STORED_KEYS_WORK, WRITE_WORK
 from quiesce.v1.database_pb2 import ClassDefinition, Database, IndexDefinition, SchemaChange
-from quiesce_core.schema.bodies import FieldReader
+from quiesce_core.schema.bodies import MAX_STRUCT_FIELDS, FieldReader
 from quiesce_core.schema.constraints import Constraint
 
 _OPERATION = 15_000
@@ -32,6 +32,8 @@ _REPEATED_RECORD = 2_000
 # A class is prepared once for each version of the schema. Each write pays, because a replica may have restarted.
 _CLASS = 150_000
 _DEFINITION_BYTE = 600
+# A field in the decoder that is generated for a class. Its definition may take only a few bytes.
+_DECODER_FIELD = 15_000
 _ORDINARY_PREPARATION = 10_000_000
 _CONSTRAINT = 500
 _DATE_BOUNDS = 6_000
@@ -188,9 +190,9 @@ class WriteBudget:
         """Pay for the expectation that a key is free."""
         self._pay(len(index.fields) * _EXPECTED_KEY_FIELD + len(key_json) * _KEY_DIGIT)
 
-    def pay_for_graph_record(self, body_bytes: int) -> None:
-        """Pay for reading a vertex or an edge, and for one pass over its links."""
-        self._pay(_GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))
+    def pay_for_graph_record(self, body_bytes: int, count: int = 1) -> None:
+        """Pay for reading a vertex or an edge, and for one pass over its links. For several, pass their total size."""
+        self._pay(count * _GRAPH_RECORD + body_bytes * (_STORED_BYTE + _GRAPH_BYTE))
 
     def pay_for_edge_field_check(self) -> None:
         """Pay for a vertex whose changed links have a constraint or an index."""
@@ -219,9 +221,10 @@ class WriteBudget:
         """Pay for finding out whether a field is named after an edge class."""
         self._pay(_EDGE_LABEL + (0 if field_name.isascii() else len(field_name) * _FOLDED_CHARACTER))
 
-    def pay_for_vertex_key(self, index: IndexPlan, key_json: bytes) -> None:
-        """Pay for finding a vertex by its unique key."""
-        self._pay(len(index.fields) * _VERTEX_KEY_FIELD + max(len(key_json) - _SHORT_KEY_BYTES, 0) * _KEY_DIGIT)
+    def pay_for_vertex_keys(self, index: IndexPlan, json_keys: Collection[bytes]) -> None:
+        """Pay for finding vertices by their unique keys."""
+        excess_bytes = sum(size - _SHORT_KEY_BYTES for size in map(len, json_keys) if size > _SHORT_KEY_BYTES)
+        self._pay(len(json_keys) * len(index.fields) * _VERTEX_KEY_FIELD + excess_bytes * _KEY_DIGIT)
 
     def pay_for_schema_changes(self, database: Database, changes: Sequence[SchemaChange]) -> None:
         """Pay for the changes of a definition, each of which counts as an operation."""
@@ -255,7 +258,8 @@ class ClassPrices:
         constraints: Sequence[Constraint],
         field_positions: Mapping[str, int],
     ) -> None:
-        self.preparation = _CLASS + definition_bytes * _DEFINITION_BYTE
+        decoder_price = min(len(field_positions), MAX_STRUCT_FIELDS) * _DECODER_FIELD
+        self.preparation = _CLASS + decoder_price + definition_bytes * _DEFINITION_BYTE
         self._field_positions = field_positions
         self._constraints_price = sum(
             _DATE_BOUNDS if constraint.has_date_bounds else _CONSTRAINT for constraint in constraints

@@ -1,6 +1,5 @@
 //! Turns changes of fields into splices, so that all other bytes of a body stay as they are.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
 use pyo3::prelude::*;
@@ -8,6 +7,9 @@ use pyo3::types::PyBytes;
 
 use super::outline::Outline;
 use crate::json::push_string;
+
+/// Enough for the fields or types that an edge usually adds, so that their buffer need not grow.
+const USUAL_INSERTED_BYTES: usize = 128;
 
 /// `quiesce.v1.Splice`.
 #[derive(prost::Message)]
@@ -58,6 +60,9 @@ impl<'edit> Editor<'edit> {
         match self.outline.get(name) {
             Some(field) => self.replace(field.span(), json.to_vec()),
             None => {
+                if self.new_fields.is_empty() {
+                    self.new_fields.reserve(USUAL_INSERTED_BYTES);
+                }
                 push_string(name, &mut self.new_fields);
                 self.new_fields.push(b':');
                 self.new_fields.extend_from_slice(json);
@@ -86,12 +91,15 @@ impl<'edit> Editor<'edit> {
 
     fn write_types(&mut self) {
         let types = self.outline.types.as_ref();
-        let names: BTreeSet<_> = self.new_types.iter().map(|(name, _)| *name).collect();
-        let mut entries = String::new();
+        let mut names: Vec<_> = self.new_types.iter().map(|(name, _)| *name).collect();
+        names.sort_unstable();
+        let mut entries = String::with_capacity(USUAL_INSERTED_BYTES);
         for entry in types.iter().flat_map(|types| types.entries.split(',')) {
             // An entry is `name=code` or `name==shape`.
             let parts = entry.rsplit_once('=');
-            if parts.is_some_and(|(name, _)| !names.contains(name.trim_end_matches('='))) {
+            if parts
+                .is_some_and(|(name, _)| names.binary_search(&name.trim_end_matches('=')).is_err())
+            {
                 entries.extend([entry, ","]);
             }
         }

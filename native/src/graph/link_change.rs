@@ -44,7 +44,7 @@ impl<'name> LinkEdits<'name> {
         if links.is_empty() {
             self.names.push(name);
         }
-        links.push(link.to_string());
+        links.push(link.format());
     }
 
     /// Removes a link from all fields of a direction, because the class of the edge may have been
@@ -70,7 +70,11 @@ impl<'name> LinkEdits<'name> {
             .map(|field| (&*field.name, Some(field)));
         let new_names = self.names.iter().filter(|name| vertex.get(name).is_none());
         for (name, field) in stored_fields.chain(new_names.map(|name| (*name, None))) {
-            let added = self.added.remove(name).unwrap_or_default();
+            let added = self
+                .added
+                .get_mut(name)
+                .map(std::mem::take)
+                .unwrap_or_default();
             let unwanted = if name.starts_with("out") {
                 &self.removed_out
             } else {
@@ -160,10 +164,7 @@ fn edit_array(
     if !added.is_empty() {
         let separator = if has_items { "," } else { "" };
         let bracket = field.span().end - 1;
-        editor.replace(
-            bracket..bracket,
-            [separator, &quote_links(added)].concat().into(),
-        );
+        editor.replace(bracket..bracket, quote_links(separator, added, "").into());
     }
     removed
 }
@@ -175,28 +176,33 @@ fn write_field<'edit>(
     links: &[String],
     code: Option<u8>,
 ) {
-    let items = quote_links(links);
     let (json, code) = match (code, links.len()) {
         (Some(LINK), 0) => ("null".to_owned(), LINK),
-        (Some(LINK), 1) => (items, LINK),
+        (Some(LINK), 1) => (quote_links("", links, ""), LINK),
         // The check of the constraints refuses a second link in a property of type LINK.
-        (Some(LINK) | None, _) => (["[", &items, "]"].concat(), LINK_BAG),
-        (Some(code), _) => (["[", &items, "]"].concat(), code),
+        (Some(LINK) | None, _) => (quote_links("[", links, "]"), LINK_BAG),
+        (Some(code), _) => (quote_links("[", links, "]"), code),
     };
     editor.set_value(name, json.as_bytes());
     editor.set_type(name, code);
 }
 
 fn format_links(links: &[Link]) -> Vec<String> {
-    links.iter().map(Link::to_string).collect()
+    links.iter().map(Link::format).collect()
 }
 
-/// Returns the items of a JSON array.
-fn quote_links(links: &[String]) -> String {
-    let mut json = String::with_capacity(16 * links.len());
-    for link in links {
-        json.extend(["\"", link, "\","]);
+/// Returns the items of a JSON array, between `prefix` and `suffix`.
+fn quote_links(prefix: &str, links: &[String], suffix: &str) -> String {
+    let mut json = String::with_capacity(16 * (links.len() + 1));
+    json.push_str(prefix);
+    for (index, link) in links.iter().enumerate() {
+        if index > 0 {
+            json.push(',');
+        }
+        json.push('"');
+        json.push_str(link);
+        json.push('"');
     }
-    json.pop();
+    json.push_str(suffix);
     json
 }

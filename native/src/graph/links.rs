@@ -1,20 +1,26 @@
 //! Record ids in the JSON of a document, and in the packed form that the store uses.
 
-use std::fmt;
 use std::ops::Range;
 
 use crate::json::{decode_string, skip_byte, skip_space, skip_value, MAX_DEPTH};
 
 /// A record cluster as u16 and a position as u64, both big-endian.
 const PACKED_BYTES: usize = 10;
+/// Enough for the text of most ids, with quotes.
+const USUAL_TEXT_BYTES: usize = 24;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Link {
-    cluster: i64,
+    pub cluster: i64,
     position: i64,
 }
 
 impl Link {
+    pub const MIN: Self = Self {
+        cluster: i64::MIN,
+        position: i64::MIN,
+    };
+
     /// Parses a JSON value such as `"#12:3"`.
     pub fn parse(json: &[u8]) -> Option<Self> {
         let unquoted = json.strip_prefix(b"\"")?.strip_suffix(b"\"")?;
@@ -49,12 +55,37 @@ impl Link {
         packed[2..].copy_from_slice(&self.position.to_be_bytes());
         packed
     }
+
+    /// Returns a text such as `#12:3`.
+    pub fn format(&self) -> String {
+        self.format_between("")
+    }
+
+    pub fn format_json(&self) -> String {
+        self.format_between("\"")
+    }
+
+    /// A bulk load formats four ids for each edge, and `format!` is several times slower than this.
+    fn format_between(&self, quote: &str) -> String {
+        let mut text = String::with_capacity(USUAL_TEXT_BYTES);
+        text.push_str(quote);
+        for (prefix, number) in [('#', self.cluster), (':', self.position)] {
+            text.push(prefix);
+            if number < 0 {
+                text.push('-');
+            }
+            push_digits(number.unsigned_abs(), &mut text);
+        }
+        text.push_str(quote);
+        text
+    }
 }
 
-impl fmt::Display for Link {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "#{}:{}", self.cluster, self.position)
+fn push_digits(number: u64, text: &mut String) {
+    if number >= 10 {
+        push_digits(number / 10, text);
     }
+    text.push(char::from(b'0' + (number % 10) as u8));
 }
 
 /// Accepts the same digits as the class RID of the client.

@@ -11,10 +11,12 @@ mod link_change;
 mod links;
 mod outline;
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use prost::Message;
 use pyo3::exceptions::{PyException, PyValueError};
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyDict, PyString};
+use pyo3::types::{PyBytes, PyDict};
 
 use editor::{apply_splices, Editor};
 use link_change::LinkEdits;
@@ -39,6 +41,13 @@ pyo3::create_exception!(
     "The body of a vertex or an edge cannot be read. The argument is the reason."
 );
 
+pyo3::create_exception!(
+    _native,
+    InvalidEnd,
+    PyException,
+    "An end of an edge cannot be linked. The arguments are its side (0 for `out`) and the reason."
+);
+
 /// Returns the ends of an edge.
 #[pyfunction]
 pub fn read_edge_ends<'py>(py: Python<'py>, body: &[u8]) -> PyResult<Ends<'py>> {
@@ -58,7 +67,7 @@ pub fn complete_edge<'py>(
     let mut complete_end = |name: &'static str, default: Option<Bytes<'py>>| -> PyResult<_> {
         let end = match default {
             Some(end) if edge.get(name).is_none() => {
-                editor.set_value(name, format!("\"{}\"", unpack_link(&end)?).as_bytes());
+                editor.set_value(name, unpack_link(&end)?.format_json().as_bytes());
                 Some(end)
             }
             _ => read_end(body.py(), &edge, name),
@@ -132,44 +141,163 @@ pub fn keep_edge_fields<'py>(
     build_body(body, editor)
 }
 
-/// Removes and adds links of a vertex. Returns its new value for the store and the encoded
-/// `LinkChange`, or None if nothing changes.
-///
-/// Args:
-/// * `value`: the value of the vertex in the store.
-/// * `header`: replaces the header of the value. This saves two copies of a large body.
-/// * `added`: pairs of a field name and a link.
-/// * `removed`: pairs of a direction, "out" or "in", and a link.
-/// * `declared_types`: the type codes of the properties that hold links, by name.
-///
-/// Raises EdgeFieldConflict: a field that gets a link holds another value.
-#[pyfunction]
-pub fn change_links<'py>(
-    value: &[u8],
-    header: &[u8],
-    added: &Bound<'py, PyAny>,
-    removed: &Bound<'py, PyAny>,
-    declared_types: &Bound<'py, PyDict>,
-) -> PyResult<Option<(Bytes<'py>, Bytes<'py>)>> {
-    let py = added.py();
-    let vertex = parse_vertex(value.get(header.len()..).unwrap_or_default())?;
-    let added = extract_named_links(added)?;
-    let mut edits = LinkEdits::default();
-    for (name, link) in &added {
-        edits.add(name.to_str()?, *link);
+/// The links that one write adds to vertices and removes from them.
+#[pyclass]
+#[derive(Default)]
+pub struct LinkTable {
+    /// Vertex, link and field name. The value is a sequence number, because bags keep their order.
+    added: BTreeMap<(Link, Link, String), usize>,
+    next_sequence: usize,
+    /// Vertex, link and direction.
+    removed: BTreeSet<(Link, Link, String)>,
+}
+
+#[pymethods]
+impl LinkTable {
+    #[new]
+    fn new() -> Self {
+        Self::default()
     }
-    for (direction, link) in extract_named_links(removed)? {
-        edits.remove(direction.to_str()?, link);
+
+    /// Notes a new link in a field of a vertex, unless it is noted already.
+    fn add(&mut self, vertex: &Bytes<'_>, name: String, link: &Bytes<'_>) -> PyResult<()> {
+        let key = (unpack_link(vertex)?, unpack_link(link)?, name);
+        self.added.entry(key).or_insert(self.next_sequence);
+        self.next_sequence += 1;
+        Ok(())
     }
-    let get_declared_type = |name: &str| declared_types.get_item(name).ok()??.extract::<u8>().ok();
-    let change = edits
-        .build_change(&vertex, get_declared_type)
-        .map_err(EdgeFieldConflict::new_err)?;
-    if change.splices.is_empty() {
-        return Ok(None);
+
+    /// Notes the link from one end of an edge. Raises InvalidEnd.
+    fn add_end(
+        &mut self,
+        vertex: Option<Bytes<'_>>,
+        name: String,
+        edge: &Bytes<'_>,
+        side: usize,
+    ) -> PyResult<()> {
+        let reason = "it is missing, or is not the id of a record";
+        let vertex = vertex.ok_or_else(|| InvalidEnd::new_err((side, reason)))?;
+        self.add(&vertex, name, edge)
     }
-    let new_value = apply_splices(py, header, vertex.body, &change.splices)?;
-    Ok(Some((new_value, PyBytes::new(py, &change.encode_to_vec()))))
+
+    /// Notes the links from both ends of a new edge, and returns its completed body. `names` are the
+    /// fields that list it. Raises InvalidEnd.
+    fn add_edge<'py>(
+        &mut self,
+        edge: &Bytes<'py>,
+        body: &Bytes<'py>,
+        keyed_ends: Ends<'py>,
+        names: (String, String),
+    ) -> PyResult<Bytes<'py>> {
+        let (body, ends) = complete_edge(body, keyed_ends.clone())?;
+        let sides = [
+            (ends.0, keyed_ends.0, names.0),
+            (ends.1, keyed_ends.1, names.1),
+        ];
+        for (side, (end, keyed_end, name)) in sides.into_iter().enumerate() {
+            let packed_end = end.as_ref().map(|end| end.as_bytes());
+            if keyed_end.is_some_and(|keyed_end| Some(keyed_end.as_bytes()) != packed_end) {
+                let reason = "it is given both by a key and in the document";
+                return Err(InvalidEnd::new_err((side, reason)));
+            }
+            self.add_end(end, name, edge, side)?;
+        }
+        Ok(body)
+    }
+
+    /// Reverts `add`, if it was called.
+    fn cancel(&mut self, vertex: &Bytes<'_>, name: String, link: &Bytes<'_>) -> PyResult<()> {
+        self.added
+            .remove(&(unpack_link(vertex)?, unpack_link(link)?, name));
+        Ok(())
+    }
+
+    /// Notes that a vertex loses a stored link in a direction, "out" or "in".
+    fn remove(&mut self, vertex: &Bytes<'_>, direction: String, link: &Bytes<'_>) -> PyResult<()> {
+        self.removed
+            .insert((unpack_link(vertex)?, unpack_link(link)?, direction));
+        Ok(())
+    }
+
+    /// Returns the vertices that have notes, sorted and grouped by record cluster. Each id follows
+    /// `key_prefix`, which makes it a key of the store.
+    fn list_vertex_keys<'py>(
+        &self,
+        py: Python<'py>,
+        key_prefix: &[u8],
+    ) -> BTreeMap<i64, Vec<Bytes<'py>>> {
+        let notes = self.added.keys().chain(&self.removed);
+        let vertices: BTreeSet<_> = notes.map(|(vertex, _, _)| *vertex).collect();
+        let mut clusters = BTreeMap::<_, Vec<_>>::new();
+        for vertex in vertices {
+            let key = PyBytes::new(py, &[key_prefix, &vertex.pack()].concat());
+            clusters.entry(vertex.cluster).or_default().push(key);
+        }
+        clusters
+    }
+
+    /// Returns the field that gets the first new link of a vertex, or None if it gets no link.
+    fn find_added_field(&self, vertex: &Bytes<'_>) -> PyResult<Option<&str>> {
+        let added = self.list_added(unpack_link(vertex)?);
+        Ok(added.first().map(|(_, name, _)| *name))
+    }
+
+    /// Removes and then adds the links of a vertex. Returns its new value for the store and the
+    /// encoded `LinkChange`, or None if nothing changes.
+    ///
+    /// Args:
+    /// * `value`: the value of the vertex in the store.
+    /// * `header`: replaces the header of the value. This saves two copies of a large body.
+    /// * `declared_types`: the type codes of the properties that hold links, by name.
+    ///
+    /// Raises EdgeFieldConflict: a field that gets a link holds another value.
+    fn edit_vertex<'py>(
+        &self,
+        vertex: &Bytes<'py>,
+        value: &[u8],
+        header: &[u8],
+        declared_types: &Bound<'py, PyDict>,
+    ) -> PyResult<Option<(Bytes<'py>, Bytes<'py>)>> {
+        let py = vertex.py();
+        let vertex = unpack_link(vertex)?;
+        let outline = parse_vertex(value.get(header.len()..).unwrap_or_default())?;
+        let mut edits = LinkEdits::default();
+        for (_, name, link) in self.list_added(vertex) {
+            edits.add(name, link);
+        }
+        let removed = self.removed.range((vertex, Link::MIN, String::new())..);
+        for (_, link, direction) in removed.take_while(|(owner, _, _)| *owner == vertex) {
+            edits.remove(direction, *link);
+        }
+        let get_declared_type = |name: &str| {
+            if declared_types.is_empty() {
+                return None;
+            }
+            declared_types.get_item(name).ok()??.extract::<u8>().ok()
+        };
+        let change = edits
+            .build_change(&outline, get_declared_type)
+            .map_err(EdgeFieldConflict::new_err)?;
+        if change.splices.is_empty() {
+            return Ok(None);
+        }
+        let new_value = apply_splices(py, header, outline.body, &change.splices)?;
+        Ok(Some((new_value, PyBytes::new(py, &change.encode_to_vec()))))
+    }
+}
+
+impl LinkTable {
+    /// Returns sequence number, field name and link of the new links of a vertex, in order.
+    fn list_added(&self, vertex: Link) -> Vec<(usize, &str, Link)> {
+        let mut links: Vec<_> = self
+            .added
+            .range((vertex, Link::MIN, String::new())..)
+            .take_while(|((owner, _, _), _)| *owner == vertex)
+            .map(|((_, link, name), sequence)| (*sequence, name.as_str(), *link))
+            .collect();
+        links.sort_unstable();
+        links
+    }
 }
 
 fn parse_edge(body: &[u8]) -> PyResult<Outline<'_>> {
@@ -221,17 +349,6 @@ fn build_body<'py>(body: &Bytes<'py>, editor: Editor<'_>) -> PyResult<Bytes<'py>
         return Ok(body.clone());
     }
     apply_splices(body.py(), &[], body.as_bytes(), &splices)
-}
-
-fn extract_named_links<'py>(
-    pairs: &Bound<'py, PyAny>,
-) -> PyResult<Vec<(Bound<'py, PyString>, Link)>> {
-    let mut links = Vec::new();
-    for pair in pairs.try_iter()? {
-        let (name, packed): (Bound<'py, PyString>, Bytes<'py>) = pair?.extract()?;
-        links.push((name, unpack_link(&packed)?));
-    }
-    Ok(links)
 }
 
 fn unpack_link(packed: &Bytes<'_>) -> PyResult<Link> {

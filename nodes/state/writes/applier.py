@@ -91,13 +91,19 @@ def _try_native_creates(
 
     Return False if the request, or one of its documents, needs a `_WriteApplier`. Then nothing has changed. The result
     is the same as that of the applier, but only vertices and edges need Python code for each record.
+
+    The choice must not depend on a cache. If a request has several faults, the two paths may report different ones
+    after different amounts of work, and the replicas store both the error and the work.
     """
     write_set = draft.write_set
     schema = draft.schema
     operations, database_id = request.operations, schema.id
     class_name = operations[0].create.class_name if operations else ""
-    plan = schema.plans.get(class_name)
-    if plan is None or plan.read_fields is not None or plan.default_cluster is None or schema.importing:
+    definition = schema.find_class(class_name)
+    if definition is None or definition.name != class_name:
+        return False
+    plan = schema.get_class_plan(class_name)
+    if plan.read_fields is not None or plan.default_cluster is None or schema.importing:
         return False
     cluster = plan.default_cluster
     position, count = write_set.get_counter(database_id, cluster)

@@ -11,16 +11,16 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
-from itertools import chain, groupby
-from operator import itemgetter
+from collections.abc import Collection, Iterator
+from itertools import chain
 
 import msgspec
 
+from nodes.state.pending import Changes
 from nodes.state.writes.draft import WriteDraft
 from nodes.store import keys
-from nodes.store.index_entries import parse_lookup_key
-from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD_HEADER
+from nodes.store.index_entries import parse_lookup_keys
+from nodes.store.keys import ENTRY_RID, PAGE_SHIFT, RECORD, RECORD_HEADER
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
 from quiesce.indexing import IndexPlan, plan_index
@@ -30,7 +30,8 @@ from quiesce.v1.change_pb2 import LinkChange
 from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
 from quiesce_core._native import (
     EdgeFieldConflict,
-    change_links,
+    InvalidEnd,
+    LinkTable,
     complete_edge,
     find_used_edge_field,
     keep_edge_fields,
@@ -46,9 +47,13 @@ _NO_ENDS: _Ends = (None, None)
 _UniqueKey = tuple[str, bytes]
 _EndKeys = tuple[_UniqueKey | None, _UniqueKey | None]
 _DIRECTIONS = ("out", "in")
-_get_packed_cluster = itemgetter(slice(2))
+_pack_header = RECORD_HEADER.pack
+_unpack_header = RECORD_HEADER.unpack_from
+_unpack_key = RECORD.unpack
 _HEADER_BYTES = RECORD_HEADER.size
 _DATABASE_BYTES = keys.DATABASE.size
+# Vertices are read, paid for and edited in chunks of this size. It affects the size that BatchTooLarge reports.
+_CHUNK_BYTES = 64 << 10
 # Errors shorten longer field names, because sessions store the errors.
 _NAME_CHARACTERS = 200
 _EDGE_PREFIXES = ("out_", "in_")
@@ -62,10 +67,7 @@ class GraphWriter:
     def __init__(self, draft: WriteDraft) -> None:
         self._draft = draft
         self._key_prefix = keys.DATABASE.pack(draft.schema.id)
-        # By vertex: its new links as (field name, edge), each with the class of the edge.
-        self._added: defaultdict[bytes, dict[tuple[str, bytes], str]] = defaultdict(dict)
-        # By vertex: the links that it loses, as (direction, link). They are removed before the new links are added.
-        self._removed: defaultdict[bytes, list[tuple[str, bytes]]] = defaultdict(list)
+        self._links = LinkTable()
         self._deleted_vertex_bodies: dict[bytes, bytes] = {}
         self._unchecked_vertices: list[bytes] = []
         self._unlinks: list[Unlink] = []
@@ -122,7 +124,8 @@ class GraphWriter:
             _check_vertex_size(rid, len(body))
         if plan.vertex_fields:
             old_ends = read_edge_ends(old_body)
-            body, ends = _complete_edge(body, old_ends)
+            body, ends = complete_edge(body, old_ends)
+            _check_edge_size(body)
             for side, (old_end, end) in enumerate(zip(old_ends, ends, strict=True)):
                 if end != old_end:
                     self._detach_edge(plan, rid, side, old_end)
@@ -164,10 +167,9 @@ class GraphWriter:
                 raise InvalidRequest(detail=f"#{link.target.cluster}:{link.target.position} is not a valid record id")
         for link in merge.removed:
             direction = link.field.partition("_")[0]
-            self._removed[vertex].append((direction, ENTRY_RID.pack(link.target.cluster, link.target.position)))
+            self._links.remove(vertex, direction, ENTRY_RID.pack(link.target.cluster, link.target.position))
         for link in merge.added:
-            edge_class = link.field.partition("_")[2]
-            self._added[vertex][link.field, ENTRY_RID.pack(link.target.cluster, link.target.position)] = edge_class
+            self._links.add(vertex, link.field, ENTRY_RID.pack(link.target.cluster, link.target.position))
         self._written_vertices.append(written)
 
     def has_same_fields(self, expected_body: bytes, stored_body: bytes) -> bool:
@@ -198,27 +200,26 @@ class GraphWriter:
                 field=name[:_NAME_CHARACTERS], where=f"a new vertex of class `{plan.name}`"
             )
         if plan.vertex_fields:
-            body, ends = _complete_edge(body, keyed_ends)
-            for side, end in enumerate(ends):
-                if keyed_ends[side] not in (None, end):
-                    raise _build_end_error(plan, side, "it is given both by a key and in the document")
-                self._attach_edge(plan, rid, side, end)
+            _check_edge_class_name(plan, 0)
+            try:
+                body = self._links.add_edge(rid, body, keyed_ends, plan.vertex_fields)
+            except InvalidEnd as error:
+                raise _build_end_error(plan, *error.args) from None
+            _check_edge_size(body)
         return body
 
     def _attach_edge(self, plan: ClassPlan, edge: bytes, side: int, vertex: bytes | None) -> None:
         """Note a new link. `side` is an index into `_DIRECTIONS`."""
-        if vertex is None:
-            raise _build_end_error(plan, side, "it is missing, or is not the id of a record")
-        if not FORBIDDEN_NAME_CHARACTERS.isdisjoint(plan.name):
-            raise _build_end_error(
-                plan, side, "no vertex can list it, because the class name is not a valid field name"
-            )
-        self._added[vertex][plan.vertex_fields[side], edge] = plan.name
+        _check_edge_class_name(plan, side)
+        try:
+            self._links.add_end(vertex, plan.vertex_fields[side], edge, side)
+        except InvalidEnd as error:
+            raise _build_end_error(plan, *error.args) from None
 
     def _detach_edge(self, plan: ClassPlan, edge: bytes, side: int, vertex: bytes | None) -> None:
         if vertex is not None:
-            self._added[vertex].pop((plan.vertex_fields[side], edge), None)
-            self._removed[vertex].append((_DIRECTIONS[side], edge))
+            self._links.cancel(vertex, plan.vertex_fields[side], edge)
+            self._links.remove(vertex, _DIRECTIONS[side], edge)
 
     def _names_edge_class(self, field_name: str) -> bool:
         self._draft.budget.pay_for_edge_label(field_name)
@@ -230,7 +231,7 @@ class GraphWriter:
         """Return the record that has a key after the earlier operations of the write."""
         unique_key = (vertex_key.index_name, vertex_key.key)
         if unique_key not in self._looked_up_keys:
-            entry_key = self._build_entry_key(*unique_key)
+            [entry_key] = self._build_entry_keys(vertex_key.index_name, [vertex_key.key])
             self._looked_up_keys[unique_key] = (entry_key, self._draft.write_set.get_index_entry(entry_key))
         entry_key, stored_holder = self._looked_up_keys[unique_key]
         holder = self._draft.indexes.find_holder(entry_key, stored_holder)
@@ -239,22 +240,26 @@ class GraphWriter:
         return holder
 
     def _find_all_ends(self, end_keys: dict[bytes, _EndKeys]) -> dict[bytes, _Ends]:
-        """Look up the ends of many edges with one read of the store. The write must not change any index entry."""
-        unique_keys = dict.fromkeys(chain.from_iterable(end_keys.values()))
-        entry_keys = {unique_key: self._build_entry_key(*unique_key) for unique_key in unique_keys if unique_key}
-        holders = self._draft.write_set.get_index_entries(entry_keys.values())
-        vertices: dict[_UniqueKey | None, bytes] = {}
-        for unique_key, entry_key in entry_keys.items():
-            if (holder := holders[entry_key]) is None:
-                raise self._build_unknown_key_error(unique_key[0], entry_key)
-            vertices[unique_key] = holder
+        """Look up the ends of many edges, with one read for each index. The write must not change any index entry."""
+        keys_by_index: defaultdict[str, dict[bytes, _UniqueKey]] = defaultdict(dict)
+        for unique_key in filter(None, chain.from_iterable(end_keys.values())):
+            index_name, key_json = unique_key
+            keys_by_index[index_name][key_json] = unique_key
+        vertices: dict[_UniqueKey | None, bytes | None] = {}
+        for index_name, unique_keys in keys_by_index.items():
+            entry_keys = self._build_entry_keys(index_name, unique_keys)
+            entries = self._draft.write_set.get_index_entries(entry_keys)
+            holders = list(map(entries.get, entry_keys))
+            if not all(holders):
+                raise self._build_unknown_key_error(index_name, entry_keys[holders.index(None)])
+            vertices.update(zip(unique_keys.values(), holders, strict=True))
         return {edge: (vertices.get(out_key), vertices.get(in_key)) for edge, (out_key, in_key) in end_keys.items()}
 
     def _build_unknown_key_error(self, index_name: str, entry_key: bytes) -> QuiesceError:
         key_text = self._index_plans[index_name].format_entry_key(entry_key)
         return reasons.unknown_vertex_key(key=key_text, index=index_name)
 
-    def _build_entry_key(self, index_name: str, key_json: bytes) -> bytes:
+    def _build_entry_keys(self, index_name: str, json_keys: Collection[bytes]) -> list[bytes]:
         draft = self._draft
         index = self._index_plans.get(index_name)
         if index is None:
@@ -264,8 +269,8 @@ class GraphWriter:
             index = self._index_plans[index_name] = plan_index(draft.schema.id, definition)
             if not index.unique or index.replaces_duplicates:
                 raise InvalidRequest(detail=f"index `{index_name}` is not unique, so its keys cannot identify a vertex")
-        draft.budget.pay_for_vertex_key(index, key_json)
-        return parse_lookup_key(index, key_json)
+        draft.budget.pay_for_vertex_keys(index, json_keys)
+        return parse_lookup_keys(index, json_keys)
 
     # --- the end of the write
 
@@ -276,8 +281,8 @@ class GraphWriter:
         for vertex, body in self._deleted_vertex_bodies.items():
             self._check_deleted_vertex(vertex, body)
         # The store reads and writes faster in the order of its keys.
-        for packed_cluster, vertices in groupby(sorted({*self._added, *self._removed}), _get_packed_cluster):
-            self._edit_vertices(int.from_bytes(packed_cluster), vertices)
+        for cluster, record_keys in self._links.list_vertex_keys(self._key_prefix).items():
+            self._edit_vertices(cluster, record_keys)
         for vertex in self._unchecked_vertices:
             self._check_link_constraints(vertex)
         for written in self._written_vertices:
@@ -289,10 +294,11 @@ class GraphWriter:
         vertex = ENTRY_RID.pack(unlink.cluster, unlink.position)
         for record_id in unlink.links:
             link = ENTRY_RID.pack(record_id.cluster, record_id.position)
-            self._removed[vertex] += [(direction, link) for direction in _DIRECTIONS]
             plan = self._find_plan(record_id.cluster)
-            if plan is not None and plan.is_vertex:
-                self._removed[link] += [(direction, vertex) for direction in _DIRECTIONS]
+            for direction in _DIRECTIONS:
+                self._links.remove(vertex, direction, link)
+                if plan is not None and plan.is_vertex:
+                    self._links.remove(link, direction, vertex)
             if plan is not None and plan.vertex_fields:
                 value = self._read_document(self._key_prefix + link)
                 if value is not None and vertex in read_edge_ends(value[_HEADER_BYTES:]):
@@ -301,57 +307,68 @@ class GraphWriter:
                     )
 
     def _check_deleted_vertex(self, vertex: bytes, body: bytes) -> None:
-        if vertex in self._removed and (edited := change_links(body, b"", (), self._removed[vertex], {})):
+        new_field_name = self._links.find_added_field(vertex)
+        if new_field_name is None and (edited := self._links.edit_vertex(vertex, body, b"", {})):
             body, change = edited
             self._draft.budget.pay_for_link_change(len(change))
-        new_field_name = next((name for name, _ in self._added.get(vertex, ())), None)
         if name := new_field_name or find_used_edge_field(body, self._names_edge_class):
             raise reasons.vertex_has_edges(rid=_format_id(vertex), field=name[:_NAME_CHARACTERS])
 
-    def _edit_vertices(self, cluster: int, vertices: Iterable[bytes]) -> None:
-        """Edit vertices of one record cluster. This loop determines the speed of a bulk load."""
+    def _edit_vertices(self, cluster: int, record_keys: list[bytes]) -> None:
+        """Edit vertices of one record cluster."""
+        plan = self._find_plan(cluster)
+        if plan is None or not plan.is_vertex:
+            for key in record_keys:
+                self._refuse_new_links(key[_DATABASE_BYTES:], plan)
+            return
+        for values in self._draft.write_set.read_record_chunks(record_keys, _CHUNK_BYTES):
+            self._draft.budget.pay_for_graph_record(sum(map(len, filter(None, values.values()))), len(values))
+            self._edit_chunk(plan, cluster, values)
+
+    def _edit_chunk(self, plan: ClassPlan, cluster: int, values: Changes) -> None:
+        """Edit vertices that were read and paid for. This loop determines the speed of a bulk load."""
         draft = self._draft
         records = draft.write_set.records
-        plan = self._find_plan(cluster)
         changed_pages: dict[int, int] = {}
         new_versions = []
-        for vertex in vertices:
-            key = self._key_prefix + vertex
-            if plan is None or not plan.is_vertex or (value := self._read_document(key)) is None:
-                if self._added.get(vertex):
-                    raise self._build_no_vertex_error(vertex, plan)
-                # The edge was broken before, which must not prevent its deletion.
+        change_bytes = 0
+        for key, value in values.items():
+            vertex = key[_DATABASE_BYTES:]
+            version, kind = _unpack_header(value) if value else (0, None)
+            if value is None or kind != RECORD_KIND_DOCUMENT:
+                self._refuse_new_links(vertex, plan)
                 continue
-            if key in records:
-                # An operation has written the vertex, and the response contains its version already.
-                if edited := self._edit_links(plan, vertex, value, value[:_HEADER_BYTES]):
-                    records[key] = edited[0]
+            position = _unpack_key(key)[2]
+            # If an operation has written the vertex, it has raised the version already.
+            only_links_change = key not in records
+            if only_links_change:
+                version = draft.choose_next_version(cluster, position, version)
+            try:
+                edited = self._links.edit_vertex(vertex, value, _pack_header(version, kind), plan.link_types)
+            except EdgeFieldConflict as conflict:
+                raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
+            if edited is None:
                 continue
-            position = ENTRY_RID.unpack(vertex)[1]
-            version = draft.choose_next_version(cluster, position, RECORD_HEADER.unpack_from(value)[0])
-            if edited := self._edit_links(plan, vertex, value, RECORD_HEADER.pack(version, RECORD_KIND_DOCUMENT)):
-                records[key], draft.write_set.link_changes[key] = edited
+            new_value, change = edited
+            change_bytes += len(change)
+            if len(new_value) > RECORD_BYTES and self._links.find_added_field(vertex):
+                _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
+            if plan.checks_edge_fields:
+                self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
+            records[key] = new_value
+            if only_links_change:
+                draft.write_set.link_changes[key] = change
                 changed_pages[position >> PAGE_SHIFT] = position
                 new_versions.append(version)
+        draft.budget.pay_for_link_change(change_bytes)
         for position in changed_pages.values():
             draft.mark_page_changed(cluster, position)
         draft.note_version(cluster, max(new_versions, default=0))
 
-    def _edit_links(self, plan: ClassPlan, vertex: bytes, value: bytes, header: bytes) -> tuple[bytes, bytes] | None:
-        """Return the new value of a vertex and the encoded `LinkChange`, or None if its links stay the same."""
-        added = self._added.get(vertex, ())
-        try:
-            edited = change_links(value, header, added, self._removed.get(vertex, ()), plan.link_types)
-        except EdgeFieldConflict as conflict:
-            raise reasons.edge_field_occupied(field=_get_field_name(conflict), rid=_format_id(vertex)) from None
-        if edited is not None:
-            new_value, change = edited
-            self._draft.budget.pay_for_link_change(len(change))
-            if added:
-                _check_vertex_size(vertex, len(new_value) - _HEADER_BYTES)
-            if plan.checks_edge_fields:
-                self._check_and_index_links(plan, vertex, value, new_value, LinkChange.FromString(change))
-        return edited
+    def _refuse_new_links(self, rid: bytes, plan: ClassPlan | None) -> None:
+        """Handle an end that is not a vertex. It may lose links, so that a broken edge can be deleted."""
+        if field_name := self._links.find_added_field(rid):
+            raise self._build_no_vertex_error(rid, plan, field_name)
 
     def _check_and_index_links(
         self, plan: ClassPlan, vertex: bytes, old_value: bytes, new_value: bytes, change: LinkChange
@@ -369,7 +386,7 @@ class GraphWriter:
         draft.check_constraints(plan, constraints, values, None if is_new else old_values)
         if plan.indexes:
             cluster, position = ENTRY_RID.unpack(vertex)
-            only_removes = not self._added.get(vertex)
+            only_removes = self._links.find_added_field(vertex) is None
             draft.update_index_entries(
                 plan, cluster, position, old_values, values, _format_id(vertex), stored_before=only_removes
             )
@@ -395,13 +412,13 @@ class GraphWriter:
         self._draft.budget.pay_for_graph_record(len(value or b""))
         return value if value is not None and keys.get_record_kind(value) == RECORD_KIND_DOCUMENT else None
 
-    def _build_no_vertex_error(self, rid: bytes, plan: ClassPlan | None) -> QuiesceError:
+    def _build_no_vertex_error(self, rid: bytes, plan: ClassPlan | None, field_name: str) -> QuiesceError:
         if self._draft.write_set.get_record(self._key_prefix + rid) is None:
             return UnknownRecord(rid=_format_id(rid), database=self._draft.schema.name)
-        (field_name, _), edge_class = next(iter(self._added[rid].items()))
+        direction, _, label = field_name.partition("_")
         return reasons.invalid_edge(
-            direction=field_name.partition("_")[0],
-            class_name=edge_class,
+            direction=direction,
+            class_name=label or "E",
             detail=f"{_format_id(rid)} is of class `{plan.name if plan else 'none'}`, which is not a vertex class",
         )
 
@@ -415,11 +432,14 @@ def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
     return values, types
 
 
-def _complete_edge(body: bytes, default_ends: _Ends) -> tuple[bytes, _Ends]:
-    body, ends = complete_edge(body, default_ends)
+def _check_edge_class_name(plan: ClassPlan, side: int) -> None:
+    if not FORBIDDEN_NAME_CHARACTERS.isdisjoint(plan.name):
+        raise _build_end_error(plan, side, "no vertex can list it, because the class name is not a valid field name")
+
+
+def _check_edge_size(body: bytes) -> None:
     if len(body) > RECORD_BYTES:
         raise reasons.record_too_large(size=len(body), limit=RECORD_BYTES)
-    return body, ends
 
 
 def _check_vertex_size(vertex: bytes, body_bytes: int) -> None:

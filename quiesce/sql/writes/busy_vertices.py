@@ -16,16 +16,45 @@ from quiesce.records.decoding import split_document
 from quiesce.records.schema import Schema
 from quiesce.sql import syntax
 from quiesce.sql.database_access import DatabaseView
-from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
+from quiesce.sql.expressions.functions import FUNCTIONS, METHODS
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import RecordRow
 from quiesce.sql.variables import walk_syntax_tree
 from quiesce.sql.writes.graph import get_ends, is_edge, is_edge_field, is_vertex, select_protected_fields
 from quiesce.unicode import to_lower_case
 
+# These functions see only the values of their arguments. Unlike graph functions, they cannot load a record.
+_VALUE_FUNCTIONS = frozenset((*FUNCTIONS, *METHODS, *AGGREGATE_NAMES))
+# These nodes read nothing themselves. Their parts are checked separately.
+_NEUTRAL_SYNTAX = (
+    *syntax.CONDITIONS,
+    syntax.Arithmetic,
+    syntax.Assignment,
+    syntax.Delete,
+    syntax.Increment,
+    syntax.ListLiteral,
+    syntax.Literal,
+    syntax.MapLiteral,
+    syntax.MergeContent,
+    syntax.Negative,
+    syntax.Ordering,
+    syntax.Projection,
+    syntax.QueryTarget,
+    syntax.RemoveFields,
+    syntax.ReplaceContent,
+    syntax.SetFields,
+    syntax.Subquery,
+    syntax.TraverseTarget,
+    syntax.Update,
+)
+
 
 def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence[RecordRow], schema: Schema) -> bool:
-    """Return whether a new or deleted edge at one of the records could change the effect or result of a statement."""
+    """Return whether a new or deleted edge at one of the records could change the effect or result of a statement.
+
+    Syntax that is not known to be independent counts as dependent, which costs only further attempts.
+    """
     documents = [record.document for record in records]
 
     def changes_with_edges(name: str) -> bool:
@@ -37,31 +66,35 @@ def depends_on_edges(statement: syntax.Update | syntax.Delete, records: Sequence
         match node:
             case syntax.Field(name) | syntax.MemberAccess(_, name):
                 return changes_with_edges(name)
-            case syntax.Subscript(_, syntax.Literal(key)):
+            case syntax.Subscript(_, syntax.Literal(str() | int() as key)):
                 return changes_with_edges(str(key))
             case syntax.Subscript(_, key):
                 # A computed key may be the name of any field.
                 return not isinstance(key, syntax.CONDITIONS)
             case syntax.FunctionCall(name) | syntax.MethodCall(_, name):
-                return to_lower_case(name) in GRAPH_FUNCTIONS
+                return to_lower_case(name) not in _VALUE_FUNCTIONS
             case syntax.Returning(projections):
                 return not projections
-        return isinstance(node, syntax.Star) or _may_contain_edges(node, schema)
+            case syntax.Select(unwind=unwind):
+                return any(map(changes_with_edges, unwind))
+        return not isinstance(node, _NEUTRAL_SYNTAX) and _may_contain_edges(node, schema)
 
     return any(map(may_read_edges, walk_syntax_tree(statement)))
 
 
 def _may_contain_edges(target: object, schema: Schema) -> bool:
-    """Return whether a target reads edges directly, as in `WHERE @rid NOT IN (SELECT in FROM Knows)`."""
+    """Return False only for a target without edges. `WHERE @rid NOT IN (SELECT in FROM Knows)` reads edges directly."""
     match target:
         case syntax.ClassTarget(name):
-            return not schema.get_subclass_names(name).isdisjoint(schema.get_subclass_names("E"))
+            # An unknown name may be a variable.
+            names = schema.get_subclass_names(name)
+            return not names or not names.isdisjoint(schema.get_subclass_names("E"))
         case syntax.ClusterTarget(name):
             cluster = schema.find_cluster(name)
-            return cluster is not None and cluster.id in schema.list_cluster_ids("E")
+            return cluster is None or cluster.id in schema.list_cluster_ids("E")
         case syntax.RecordTarget(ids):
             return any(is_edge(rid, schema) for rid in ids)
-    return isinstance(target, syntax.IndexTarget)
+    return True
 
 
 def allow_edge_changes(writes: Sequence[RecordWrite], view: DatabaseView) -> list[RecordWrite]:

@@ -379,6 +379,7 @@ _INDEX_PARAMETERS = (
 # The search begins with one case for each price.
 KNOWN_CASES = (
     Case("update", "text", 980, "other", indexes=3, key_type="LONG", index_type="UNIQUE", properties=20),
+    Case("update", "text", 980, "other", classes=2_000, indexes=3, key_type="LONG", index_type="UNIQUE", properties=20),
     Case("update", "fractions", 980, "repeated", indexes=3),
     Case("update", "fractions", 980, constraint="bounds"),
     Case("update", "fractions", 980, constraint="respelled"),

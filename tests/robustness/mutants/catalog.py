@@ -285,7 +285,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "new-link-stamps-no-page",
         breaks="the next snapshot has an edge that its vertices do not list",
         kill="pytest tests/unit/nodes/state/test_graph_writes.py -k stamps_the_page",
-        where="nodes.state.writes.graph:GraphWriter._edit_vertices",
+        where="nodes.state.writes.graph:GraphWriter._edit_chunk",
         changes={"draft.mark_page_changed(cluster, position)": "pass"},
     ),
     Mutant(
@@ -865,7 +865,7 @@ self.store.commit(self.pending.drain_to_batch(), state)
         "link-change-hides-an-update",
         breaks="the change log lacks the fields of a vertex that is written and linked in one write",
         kill="pytest tests/e2e/promises/test_graphs.py -k one_round",
-        where="nodes.state.writes.graph:GraphWriter._edit_vertices",
-        changes={"records[key] = edited[0]": "records[key], draft.write_set.link_changes[key] = edited"},
+        where="nodes.state.writes.graph:GraphWriter._edit_chunk",
+        changes={"records[key] = new_value": "records[key], draft.write_set.link_changes[key] = edited"},
     ),
 )

@@ -154,6 +154,8 @@ def test_update_of_a_busy_vertex_loses_neither_edges_nor_other_updates(graph: Sq
         "@rid['in_Knows'].size()",
         "(select count(in) from Knows)",
         "(select count(in) from cluster:knows)",
+        "''.append(in_Knows.size()).asInteger()",
+        "(select count(name) from (select from #6:1 unwind in_Knows))",
     ],
 )
 def test_condition_on_edges_is_checked_at_each_attempt(graph: SqlDatabase, edge_count: str) -> None:

@@ -266,6 +266,15 @@ def test_new_link_stamps_the_page_and_outdates_earlier_versions(graph: Replica) 
     assert read_record(graph, EVE).version > read_record(graph, ADA).version
 
 
+def test_refusal_is_the_same_after_a_restart(graph: Replica) -> None:
+    two_faults = write(knows(ADA, None), knows_by_name("Ada", "Nobody"))
+    [before] = graph(two_faults)
+    graph.reopen()
+    [after] = graph(two_faults)
+    assert before.HasField("failure")
+    assert after.failure == before.failure
+
+
 def test_native_creates_match_the_reference(
     graph: Replica, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

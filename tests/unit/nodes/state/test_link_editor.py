@@ -12,7 +12,7 @@ from nodes.store.keys import ENTRY_RID
 from quiesce.records import RID, LinkBag, LinkList, decode_document, encode_document
 from quiesce.records.changes import apply_link_change
 from quiesce.v1.change_pb2 import LinkChange
-from quiesce_core._native import change_links, keep_edge_fields
+from quiesce_core._native import LinkTable, keep_edge_fields
 
 EDGE_FIELDS = ["out_", "in_", "out_Knows", 'in_Ä"😀']
 links = st.builds(RID, st.just(7), st.integers(8, 11))
@@ -40,7 +40,7 @@ def pack(pairs: list[tuple[str, RID]]) -> list[tuple[str, bytes]]:
 @settings(max_examples=300, deadline=None)
 @given(
     vertex_bodies(),
-    st.lists(st.tuples(st.sampled_from(EDGE_FIELDS), links)),
+    st.lists(st.tuples(st.sampled_from(EDGE_FIELDS), links), unique=True),
     st.lists(st.tuples(st.sampled_from(["out", "in"]), links)),
 )
 def test_links_change_as_in_a_decoded_document(
@@ -57,7 +57,13 @@ def test_links_change_as_in_a_decoded_document(
             expected[name] = collection([link for link in old_links if link not in lost] + gained)
             expected_changes[name] = (gained, lost)
 
-    edited = change_links(body, b"", pack(added), pack(removed), {})
+    vertex = ENTRY_RID.pack(6, 0)
+    table = LinkTable()
+    for name, link in pack(added) * 2:
+        table.add(vertex, name, link)
+    for direction, link in pack(removed):
+        table.remove(vertex, direction, link)
+    edited = table.edit_vertex(vertex, body, b"", {})
 
     assert bool(edited) == bool(expected_changes)
     if edited:
