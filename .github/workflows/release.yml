@@ -41,8 +41,8 @@ jobs:
             apt-get install --yes --no-install-recommends python3-venv
             export PATH=$PATH:/src/build/go/bin
             make package
-            scripts/build_deb.sh 3.11
-            scripts/build_deb.sh 3.12'
+            dev/scripts/build_deb.sh 3.11
+            dev/scripts/build_deb.sh 3.12'
       - name: Build the image
         run: |
           make image
@@ -57,7 +57,7 @@ jobs:
             /wheels/bin/pip install --require-hashes -r /dist/requirements.lock
             /wheels/bin/pip install --no-index /dist/*.whl
             for python in /opt/quiesce/bin/python /wheels/bin/python; do
-              "$python" -c "import nodes.daemon, coordinator.daemon"
+              "$python" -c "import quiesce_node.daemon, quiesce_coordinator.daemon"
             done'
       - uses: actions/upload-artifact@v4
         with:

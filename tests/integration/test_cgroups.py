@@ -14,23 +14,31 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.cgroups import Cgroup, Container, Limits, LimitsUnavailable, create_container, find_disk, find_parents
-from benchmarks.page_cache import evict_files
-from nodes.worker.priority import find_uncached_ranges
+from dev.benchmarks.cgroups import (
+    Cgroup,
+    Container,
+    Limits,
+    LimitsUnavailable,
+    create_container,
+    find_disk,
+    find_parents,
+)
+from dev.benchmarks.page_cache import evict_files
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from quiesce_core.base.cgroups import count_usable_cores
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
+from quiesce_node.worker.priority import find_uncached_ranges
 
 CREATE_CONTAINER_AND_WAIT = """
 import sys
-from benchmarks.cgroups import create_container
+from dev.benchmarks.cgroups import create_container
 with create_container("killed", sys.argv[1]) as container:
     container.add_process(int(sys.argv[2]))
     print(container.cpu.directory, container.io.directory, flush=True)
     sys.stdin.read()
 """
 CHOOSE_CORES_OF_A_DRAINED_WORKER = """
-from nodes.worker.priority import YieldingThrottle
+from quiesce_node.worker.priority import YieldingThrottle
 throttle = YieldingThrottle(0)
 throttle.is_drained = True
 input()

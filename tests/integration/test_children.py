@@ -15,27 +15,27 @@ import msgspec
 import pytest
 from structlog.testing import capture_logs
 
-from coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
-from coordinator.jobs.drill.archive_proof import PROOF, ProofTask
-from coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
-from coordinator.jobs.drill.assertions import DrillAssertion
-from coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
-from coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
-from coordinator.jobs.recovery.process import RECOVERY
-from coordinator.standby.follower import FOLLOWER, FollowerTask
-from coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
-from nodes.index_build.builder import SORTER
-from nodes.scrub.progress import ScrubPosition, ScrubTask
-from nodes.scrub.scheduler import SCRUB
-from nodes.worker.runner import SNAPSHOT, VERIFICATION
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT
+from dev.harness.waiting import async_until, until
 from quiesce.errors import FileUnusable
-from quiesce.v1.orientdb_pb2 import ExportRequest, ImportHeader
-from quiesce.v1.verify_pb2 import ComputeContentIdRequest
+from quiesce.internal.v1.checkpoints_pb2 import ComputeContentIdRequest
+from quiesce.v1.orientdb_files_pb2 import ExportRequest, ImportHeader
+from quiesce_coordinator.api.orientdb import EXPORT, IMPORT, ExportTask, ImportTask
+from quiesce_coordinator.jobs.drill.archive_proof import PROOF, ProofTask
+from quiesce_coordinator.jobs.drill.assertion_process import ASSERTION_CHECK, AssertionTask
+from quiesce_coordinator.jobs.drill.assertions import DrillAssertion
+from quiesce_coordinator.jobs.drill.temporary_cluster import DRILL_CHECK, DRILL_NODE
+from quiesce_coordinator.jobs.recovery.model import RecoverySource, RecoveryTask
+from quiesce_coordinator.jobs.recovery.process import RECOVERY
+from quiesce_coordinator.standby.follower import FOLLOWER, FollowerTask
+from quiesce_coordinator.upkeep.archive_state import ARCHIVER, ArchiverTask
 from quiesce_core.daemon import children
 from quiesce_core.daemon.children import ChildFailed, ChildProgram, run_child
 from quiesce_core.repository.storage.protection import Protection
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import async_until, until
+from quiesce_node.index_build.builder import SORTER
+from quiesce_node.scrub.progress import ScrubPosition, ScrubTask
+from quiesce_node.scrub.scheduler import SCRUB
+from quiesce_node.worker.runner import SNAPSHOT, VERIFICATION
 from tests.support.children import is_dead
 from tests.support.nodes.snapshots import build_worker_task
 
@@ -148,7 +148,7 @@ async def test_report_of_another_type_is_refused() -> None:
 
 
 async def test_files_in_the_current_directory_hide_no_package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("nodes", "quiesce", "quiesce_core"):
+    for name in PACKAGE_FOLDERS:
         (tmp_path / f"{name}.py").write_text("raise SystemExit('the wrong module')")
     monkeypatch.chdir(tmp_path)
     assert await collect_reports("") == []

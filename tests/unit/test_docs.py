@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.policies.policies import format_suggested_policy
+from dev.harness.paths import EXAMPLES, ROOT
+from dev.scripts.generate_docs import render_stale_pages
+from dev.scripts.limit_pages import list_numbers, render_internal_limits, render_limits
 from quiesce import limits
-from scripts.generate_docs import render_stale_pages
-from scripts.harness.paths import EXAMPLES, ROOT
-from scripts.limit_pages import list_numbers, render_internal_limits, render_limits
+from quiesce_coordinator.policies.policies import format_suggested_policy
 from tests.support.pages.output import ALL_LINES, DRAFT_GAP
 from tests.support.pages.steps import steps
 
@@ -64,7 +64,18 @@ def test_each_decision_is_listed_once_under_its_own_number() -> None:
 
 def test_code_cites_only_existing_decisions() -> None:
     names = {name for page in ROOT.glob("docs/decisions/0*") for name in (page.name[:4], page.stem)}
-    folders = ("benchmarks", "coordinator", "deploy", "native/src", "nodes", "proto", "quiesce*", "scripts", "tests")
+    folders = (
+        "cli",
+        "client",
+        "coordinator",
+        "core/native/src",
+        "core/quiesce_core",
+        "deploy",
+        "dev",
+        "nodes",
+        "proto",
+        "tests",
+    )
     dangling = [
         f"{path}: {name}"
         for folder in folders

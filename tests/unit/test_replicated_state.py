@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import re
 
-from coordinator.state.jobs import JOB_CLASS_NAMES
-from nodes.store import engine, keys
-from nodes.store.metadata import StoreState
-from quiesce.v1.database_pb2 import Database
+from dev.harness.paths import ROOT
+from quiesce.v1.databases_pb2 import Database
+from quiesce_coordinator.cluster_state.job_store import JOB_CLASS_NAMES
 from quiesce_core.schema.system import POLICY, PROTECTION
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
-from scripts.harness.paths import ROOT
+from quiesce_node.store import engine, keys
+from quiesce_node.store.metadata import StoreState
 
 
 def documented_rows() -> list[list[str]]:

@@ -18,14 +18,14 @@ from hypothesis import strategies as st
 
 import quiesce.client
 import quiesce.sql
+import quiesce_cli.web
 import quiesce_core.orientdb
 import quiesce_core.records
-import quiesce_tools.web
+from dev.harness.paths import ROOT, locate_module
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
-from quiesce.v1.database_pb2 import ClassDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition
 from quiesce_core.schema import constraints
-from scripts.harness.paths import ROOT
 from tests.support.sampling import examples
 
 same_unicode = pytest.mark.skipif(
@@ -41,18 +41,18 @@ TABLE_METHODS = CASE_METHODS | {
 SPACE_METHODS = {"strip", "lstrip", "rstrip", "split", "rsplit"}
 # Modules that apply, restore and check import, and why they may use the tables of the interpreter.
 EXEMPT = {
-    "quiesce/unicode.py": "only for ASCII",
-    "quiesce/errors/base.py": "only for the names and docstrings of its classes",
-    "quiesce/reasons/declaration.py": "only for the names of rows",
-    "quiesce/text.py": "apply only formats numbers and times with it",
-    "quiesce/audit.py": "apply only hashes entries with it",
-    "quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
-    "quiesce_core/snapshot/containers.py": "only for bytes",
-    "quiesce/records/types.py": "apply only takes constants from it",
-    "nodes/store/__init__.py": "only for the names of its attributes",
-    "nodes/store/rocksdb_files.py": "only for bytes",
-    "nodes/store/engine.py": "only for the errors of RocksDB, which stop one node",
-    "nodes/state/replicated_state.py": "only for the names of its own directories",
+    "client/quiesce/unicode.py": "only for ASCII",
+    "client/quiesce/errors/base.py": "only for the names and docstrings of its classes",
+    "client/quiesce/reasons/declaration.py": "only for the names of rows",
+    "client/quiesce/text.py": "apply only formats numbers and times with it",
+    "client/quiesce/audit.py": "apply only hashes entries with it",
+    "core/quiesce_core/snapshot/pages.py": "only for the text of an error about a damaged object",
+    "core/quiesce_core/snapshot/containers.py": "only for bytes",
+    "client/quiesce/records/types.py": "apply only takes constants from it",
+    "nodes/quiesce_node/store/__init__.py": "only for the names of its attributes",
+    "nodes/quiesce_node/store/rocksdb_files.py": "only for bytes",
+    "nodes/quiesce_node/store/engine.py": "only for the errors of RocksDB, which stop one node",
+    "nodes/quiesce_node/state/replicated_state.py": "only for the names of its own directories",
 }
 # Modules of the client whose texts are no names and no values: bytes, keywords, HTTP headers, error messages.
 EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/console_statements.py", "web/server.py"}
@@ -60,17 +60,24 @@ EXEMPT_IN_CLIENT = {"orientdb/json_text.py", "orientdb/reader.py", "parsing/cons
 
 def replicated_modules() -> dict[str, ast.Module]:
     """Return the modules of the state machine and the store, and all that they import."""
-    waiting = [*ROOT.glob("nodes/state/*.py"), *ROOT.glob("nodes/store/*.py")]
-    modules = {"nodes/offline/check_content.py": parse(ROOT / "nodes/offline/check_content.py")}
+    waiting = [*ROOT.glob("nodes/quiesce_node/state/*.py"), *ROOT.glob("nodes/quiesce_node/store/*.py")]
+    modules = {
+        "nodes/quiesce_node/offline/check_content.py": parse(ROOT / "nodes/quiesce_node/offline/check_content.py")
+    }
     while waiting:
         path = waiting.pop()
         name = str(path.relative_to(ROOT))
-        if name in modules or name in EXEMPT or name.startswith("quiesce/v1/") or not path.exists():
+        if (
+            name in modules
+            or name in EXEMPT
+            or name.startswith(("client/quiesce/v1/", "client/quiesce/internal/"))
+            or not path.exists()
+        ):
             continue
         modules[name] = parse(path)
         for node in ast.walk(modules[name]):
             if isinstance(node, ast.ImportFrom) and node.module:
-                package = ROOT / node.module.replace(".", "/")
+                package = ROOT / locate_module(node.module)
                 waiting += [package.with_suffix(".py"), *(package / f"{alias.name}.py" for alias in node.names)]
     return modules
 
@@ -103,7 +110,11 @@ def table_uses(tree: ast.Module) -> Iterator[ast.AST]:
 
 def test_apply_restore_and_check_use_no_table_of_the_interpreter():
     modules = replicated_modules()
-    assert {"quiesce/indexing.py", "quiesce_core/schema/constraints.py", "quiesce/addresses.py"} <= modules.keys()
+    assert {
+        "client/quiesce/indexing.py",
+        "core/quiesce_core/schema/constraints.py",
+        "client/quiesce/addresses.py",
+    } <= modules.keys()
     uses = [f"{name}:{node.lineno}: {ast.unparse(node)}" for name, tree in modules.items() for node in table_uses(tree)]
     assert not uses, "use quiesce.unicode"
 
@@ -118,7 +129,7 @@ def test_static_check_finds_table_use(code):
 def test_client_compares_names_and_values_with_the_tables_of_the_nodes():
     uses = [
         f"{path}:{node.lineno}"
-        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_core.records, quiesce_tools.web)
+        for package in (quiesce.client, quiesce.sql, quiesce_core.orientdb, quiesce_core.records, quiesce_cli.web)
         for path in Path(package.__path__[0]).rglob("*.py")
         if f"{path.parent.name}/{path.name}" not in EXEMPT_IN_CLIENT
         for node in ast.walk(parse(path))
@@ -132,7 +143,7 @@ def test_native_code_uses_no_table_of_the_compiler():
         r"\b(to_(lower|upper)case|is_(alphabetic|alphanumeric|control|lowercase|numeric|uppercase|whitespace)"
         r"|split_whitespace|escape_debug)\b|\.trim(_start|_end)?\(|:#?\?\}"
     )
-    sources = (ROOT / "native" / "src").rglob("*.rs")
+    sources = (ROOT / "core" / "native" / "src").rglob("*.rs")
     assert not [line for path in sources for line in path.read_text().splitlines() if methods.search(line)]
 
 

@@ -1,7 +1,7 @@
 """Generated changes store the records of the real engine, a documented difference, or are refused.
 
 Before each change, a database in memory gets the records of the engine. So one difference causes no others.
-`CHANGES=2000 SEED=7 make interop` runs more of them.
+`CHANGES=2000 SEED=7 make test-interop` runs more of them.
 """
 
 from __future__ import annotations
@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 
+from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue, UnknownRecord
 from quiesce.records import RID, RawRecord, RecordKind, encode_document
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.syntax import get_returning
-from quiesce.v1.database_pb2 import Database
+from quiesce.v1.databases_pb2 import Database
 from quiesce_core.orientdb.survey import survey_export
-from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from tests.compat.interop.change_differences import find_change_differences
 from tests.compat.interop.change_generator import CHANGE_SCHEMA, UPSERT_INDEX, ChangeGenerator
 from tests.compat.interop.sql_pair import create_engine_records

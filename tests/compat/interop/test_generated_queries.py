@@ -1,6 +1,6 @@
 """Generated queries give the rows of the real engine, a documented difference or an error. Indexes change nothing.
 
-`QUERIES=10000 SEED=7 make interop` runs more of them. Each thousand queries has a seed and records of its own.
+`QUERIES=10000 SEED=7 make test-interop` runs more of them. Each thousand queries has a seed and records of its own.
 
 The queries read a copy in memory, without indexes. Each query whose plan an index changes also runs on a node with
 indexes, and so does a sample of the others. A query on a node takes five times as long.
@@ -18,6 +18,8 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from quiesce.client.raw import unpack_records
 from quiesce.errors import InvalidStatement, StatementNotSupported, UnfitValue
 from quiesce.records import Row
@@ -28,8 +30,6 @@ from quiesce.sql.rows import SqlRow
 from quiesce.sql.scripts import build_plan_row
 from quiesce.sql.syntax import Select
 from quiesce.sql.variables import walk_syntax_tree
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.engine import EngineFailed, OrientDbEngine
 from tests.compat.interop.clause_generator import ClauseQueryGenerator
 from tests.compat.interop.index_generator import IndexQueryGenerator
 from tests.compat.interop.sql_differences import RunSelect, find_known_differences

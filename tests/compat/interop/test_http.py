@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from scripts.harness.cluster import Cluster
-from scripts.harness.orientdb.http_servers import run_orientdb_server, run_web_server
-from scripts.harness.orientdb.jars import EngineUnavailable, fetch_jars
-from scripts.harness.paths import ROOT, skip_for_missing_tool
+from dev.harness.cluster import Cluster
+from dev.harness.orientdb.http_servers import run_orientdb_server, run_web_server
+from dev.harness.orientdb.jars import EngineUnavailable, fetch_jars
+from dev.harness.paths import ROOT, skip_for_missing_tool
 from tests.compat.interop.http_requests import DIFFERENT, SAME, SQL, render_page
 
 PAGE = ROOT / "docs" / "http.md"
@@ -129,4 +129,4 @@ def test_both_servers_give_the_same_responses(orientdb: int, quiesce: int) -> No
     text = render_page(found)
     if os.environ.get("WRITE_TABLE"):
         PAGE.write_text(text)
-    assert PAGE.read_text() == text, "docs/http.md is not up to date: run `make interop-table`"
+    assert PAGE.read_text() == text, "docs/http.md is not up to date: run `make docs-interop`"

@@ -1,4 +1,4 @@
-"""DuckDB, and with `make spark` also Spark, give the same counts and sums for a Parquet export as our SQL."""
+"""DuckDB, and with `make test-spark` also Spark, give the same counts and sums for a Parquet export as our SQL."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from typing import Any
 import duckdb
 import pytest
 
+from dev.harness.cluster import Cluster
+from dev.harness.paths import EXAMPLES
 from quiesce import Client, records
 from quiesce.records import RID, Byte, Document, Float, LinkBag, LinkList, LinkMap, LinkSet, Long, Short
 from quiesce.records.schema import Schema
-from quiesce_tools.cli.main import run
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import EXAMPLES
+from quiesce_cli.terminal.main import run
 
 IMPORTS = {
     "world": EXAMPLES / "world-3.2.49.json.gz",

@@ -11,9 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from nodes.levels import FIRST_LEVEL, LEVEL
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
+from quiesce_node.levels import FIRST_LEVEL, LEVEL
 
 _RELEASED = re.compile(r"^## (\S+) \(([0-9a-f]{40})\)\n\nCluster level (\d+)\.$", re.MULTILINE)
 # A node starts its workers with this interpreter, and so with the code that belongs to it.
@@ -82,7 +82,7 @@ def last_version() -> Build:
 
 def next_version(scratch: Path) -> Build:
     """Return a copy of the code of the nodes that supports one more level."""
-    levels = shutil.copytree(ROOT / "nodes", scratch / "nodes") / "levels.py"
+    levels = shutil.copytree(ROOT / "nodes" / "quiesce_node", scratch / "quiesce_node") / "levels.py"
     levels.write_text(levels.read_text().replace(f"\nLEVEL = {LEVEL}\n", f"\nLEVEL = {LEVEL + 1}\n"))
     return Build("next", scratch, environment={"PYTHONPATH": str(scratch)})
 

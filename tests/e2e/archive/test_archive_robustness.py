@@ -9,20 +9,20 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
+from dev.harness.cli import Answer, quiesce, refused
+from dev.harness.cluster import Cluster
 from quiesce import reasons
 from quiesce.records import create
 from quiesce.records.changes import format_statement_id, generate_statement_id
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
-from scripts.harness.archiving import CONTINUOUS_POLICY, turn_on, wait_for_report, wait_until_restorable
-from scripts.harness.cli import Answer, quiesce, refused
-from scripts.harness.cluster import Cluster
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
 from tests.support.e2e.small_disks import mount_small_disk, use_all_space
 from tests.support.errors import raises_error
 
 # While the file `bug` exists, the archiver raises an exception that no code expects.
 _PLANT_BUG = """
 import pathlib, sys
-if "coordinator.upkeep.archiver" in sys.orig_argv:
+if "quiesce_coordinator.upkeep.archiver" in sys.orig_argv:
     from quiesce_core.base import failpoints
     def fail(name):
         if name == "archive.append.before" and pathlib.Path(__file__).with_name("bug").exists():

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.s3_proxy import Outage, running_proxy
+from dev.harness.s3_server import running_s3
 from quiesce import Coordinator
 from quiesce.errors import RepositoryUnreachable
-from scripts.harness.cli import user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.s3_proxy import Outage, running_proxy
-from scripts.harness.s3_server import running_s3
 from tests.support.repository.timeouts import set_store_timeouts
 
 
@@ -31,7 +31,7 @@ def test_calls_fail_and_commands_wait(tmp_path: Path, monkeypatch: pytest.Monkey
             with proxy.interrupted(Outage.UNAVAILABLE):
                 processes = [
                     subprocess.Popen(
-                        [sys.executable, "-m", "quiesce_tools", *arguments],
+                        [sys.executable, "-m", "quiesce_cli", *arguments],
                         env=environment,
                         stdout=subprocess.PIPE,
                         stderr=subprocess.STDOUT,

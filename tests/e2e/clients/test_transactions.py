@@ -10,15 +10,15 @@ from typing import Any
 
 import pytest
 
+from dev.harness.cluster import Cluster
 from quiesce import AsyncClient, Client, reasons
 from quiesce.client import WriteResult
 from quiesce.client.raw import AsyncRawClient
 from quiesce.errors import QuiesceError, StaleVersion, TransactionAborted
 from quiesce.records import RID
 from quiesce.sql.parsing.parser import parse_statement
-from quiesce.v1.record_pb2 import Operation
-from quiesce_tools.cli.console.session import ConsoleSession
-from scripts.harness.cluster import Cluster
+from quiesce.v1.records_pb2 import Operation
+from quiesce_cli.terminal.console.session import ConsoleSession
 from tests.support.errors import raises_error
 
 CLIENTS = 8

@@ -8,13 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from nodes.levels import LEVEL
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
 from quiesce import Client
 from quiesce.errors import ConstraintViolated, DuplicateKey, InvalidDocument, InvalidSchemaChange
-from quiesce.v1.database_pb2 import IndexDefinition, IndexField, SchemaChange
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT
+from quiesce.v1.databases_pb2 import IndexDefinition, IndexField, SchemaChange
+from quiesce_node.levels import LEVEL
 from tests.compat.upgrade.builds import Build
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.support.e2e.pythons import python_with_quiesce
@@ -28,7 +28,7 @@ EMOJI, DIGIT = "\U0001fae8", "\U00011f53"
 
 def run(python: str, *arguments: str | Path) -> str:
     done = subprocess.run(
-        [python, "-m", "quiesce_tools", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
+        [python, "-m", "quiesce_cli", *arguments], capture_output=True, text=True, timeout=120, cwd=ROOT
     )
     assert done.returncode == 0, done.stdout + done.stderr
     return done.stdout

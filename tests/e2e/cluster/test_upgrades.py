@@ -1,4 +1,4 @@
-"""Rolling upgrades under writes, and the data directories of older versions. `make upgrade` runs this file."""
+"""Rolling upgrades under writes, and the data directories of older versions. `make test-upgrade` runs this file."""
 
 from __future__ import annotations
 
@@ -11,16 +11,16 @@ from pathlib import Path
 
 import pytest
 
-from nodes.levels import LEVEL
+from dev.harness.cli import quiesce
+from dev.harness.cluster import Cluster
+from dev.harness.daemon import Daemon
 from quiesce import reasons
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import Cluster
-from scripts.harness.daemon import Daemon
+from quiesce_node.levels import LEVEL
 from tests.compat.upgrade import builds
 from tests.compat.upgrade.record_data_directory import NAMES, get_archive_path
 from tests.compat.upgrade.replay import differences, made_logs
 from tests.compat.upgrade.rolling import Upgrade
-from tests.robustness.deaths.harness import CrashHarness
+from tests.robustness.crashes.harness import CrashHarness
 
 SEED = int(os.environ.get("SEED") or 1)
 THIS = builds.Build("this")

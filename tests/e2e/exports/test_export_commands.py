@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from dev.harness.cli import quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.paths import EXAMPLES, ROOT, WORLD
 from quiesce import reasons
 from quiesce.errors import FileUnusable, UnknownClass
 from quiesce_core.orientdb import survey_export
-from scripts.harness.cli import quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.paths import EXAMPLES, ROOT, WORLD
 
 GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
 
@@ -58,7 +58,7 @@ def test_guide_commands_produce_importable_files(cluster: Cluster, tmp_path: Pat
 def shell(cluster: Cluster, line: str, where: Path) -> tuple[int, str, str]:
     """Run a line in bash. `quiesce` is the program of this project, with this cluster."""
     (where / "quiesce").write_text(
-        f'#!/bin/sh\nexec {sys.executable} -m quiesce_tools "$@" --cluster {cluster.addresses}\n'
+        f'#!/bin/sh\nexec {sys.executable} -m quiesce_cli "$@" --cluster {cluster.addresses}\n'
     )
     (where / "quiesce").chmod(0o755)
     paths = {**user_environment(), "PATH": f"{where}:/usr/bin:/bin", "PYTHONPATH": str(ROOT)}

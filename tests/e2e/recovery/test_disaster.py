@@ -13,17 +13,17 @@ from pathlib import Path
 
 import pytest
 
-from nodes.data_directory import read_identity
-from nodes.offline.salvage import Survivor, read_survivor
-from nodes.store.store import Store
+from dev.harness.cli import quiesce
+from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
+from dev.harness.daemon import Daemon
+from dev.harness.paths import ROOT
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.errors import FileUnusable, WrongCluster
-from quiesce.v1.peer_pb2 import LogEntry
-from scripts.harness.cli import quiesce
-from scripts.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from scripts.harness.daemon import Daemon
-from scripts.harness.paths import ROOT
-from scripts.harness.waiting import until
+from quiesce.internal.v1.peer_pb2 import LogEntry
+from quiesce_node.data_directory import read_identity
+from quiesce_node.offline.salvage import Survivor, read_survivor
+from quiesce_node.store.store import Store
 from tests.support.e2e.people import DATABASE, advanced, contents, hammer, make_database
 from tests.support.nodes.entries import scan_cluster
 
@@ -142,7 +142,7 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
         refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is reasons.cluster_alive, refused
         assert not new.exists()
-    command = [sys.executable, "-m", "quiesce_tools", "nodes", "salvage", str(old), "--data", str(new), "--yes"]
+    command = [sys.executable, "-m", "quiesce_cli", "nodes", "salvage", str(old), "--data", str(new), "--yes"]
     for pause_s in (0.6, 0.8, 1.0, 1.2):
         # SIGKILL, at different steps.
         run = subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)

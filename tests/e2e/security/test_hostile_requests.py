@@ -22,6 +22,9 @@ from google.protobuf.descriptor_pool import DescriptorPool
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoReflectionDescriptorDatabase
 
+from dev.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
+from dev.harness.protocol import INTERNAL_PACKAGE, list_methods
+from dev.harness.waiting import async_until
 from quiesce import AsyncClient
 from quiesce.client import AsyncCoordinator
 from quiesce.errors import ServerOverloaded
@@ -29,8 +32,6 @@ from quiesce.limits import MESSAGE_BYTES, METRICS_CONNECTIONS, REQUEST_BYTES, RE
 from quiesce.records import create
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce_core.daemon.process import read_resident_bytes
-from scripts.harness.cluster import STABLE_LEADER, Cluster, without_test_certificate
-from scripts.harness.waiting import async_until
 from tests.support.e2e.frames import Connection
 from tests.support.e2e.metrics import scrape
 
@@ -64,8 +65,12 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @pytest.fixture(scope="module")
 def methods(cluster: Cluster) -> dict[str, list[str]]:
     """The methods of the servers that are attacked, by address: the leader, and the coordinator."""
-    attacked = (cluster.members[cluster.leader()], cluster.coordinator_address)
-    return {address: found_methods(address) for address in attacked}
+    leader = cluster.members[cluster.leader()]
+    return {
+        # Reflection does not list the internal methods.
+        leader: found_methods(leader) + list_methods(INTERNAL_PACKAGE),
+        cluster.coordinator_address: found_methods(cluster.coordinator_address),
+    }
 
 
 def servers(cluster: Cluster) -> list[str]:

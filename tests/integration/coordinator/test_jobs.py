@@ -10,23 +10,25 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from coordinator.api.jobs import JobsService
-from coordinator.jobs.backup.jobs import build_backup_job
-from coordinator.jobs.backup.timeouts import JobTimeouts
-from coordinator.jobs.drill.drill import DrillTimeouts
-from coordinator.jobs.drill.jobs import DrillHandler, build_drill_job
-from coordinator.jobs.recovery.jobs import RecoveryHandler, build_recovery_job
-from coordinator.state.leadership import run_while_leading
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.errors import suppress_errors
-from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR, User
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.drill_pb2 import Assertion, RunDrillRequest
-from quiesce.v1.job_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress, JobRequest, ListJobsRequest
-from quiesce.v1.recovery_pb2 import RecoverRequest
+from quiesce.v1.access_pb2 import ROLE_BACKUP, ROLE_MONITOR, ROLE_OPERATOR
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.drill_job_pb2 import Assertion
+from quiesce.v1.drills_pb2 import RunDrillRequest
+from quiesce.v1.jobs_pb2 import JOB_STATE_CANCELLED, JOB_STATE_SUCCEEDED, Job, JobProgress, JobRequest, ListJobsRequest
+from quiesce.v1.recovery_job_pb2 import RecoverRequest
+from quiesce.v1.users_pb2 import User
+from quiesce_coordinator.api.jobs import JobsService
+from quiesce_coordinator.cluster_state.leadership import run_while_leading
+from quiesce_coordinator.jobs.backup.backup_handler import build_backup_job
+from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.jobs.drill.drill import DrillTimeouts
+from quiesce_coordinator.jobs.drill.drill_handler import DrillHandler, build_drill_job
+from quiesce_coordinator.jobs.recovery.recovery_handler import RecoveryHandler, build_recovery_job
 from quiesce_core.server.access import CALLER, Caller, get_required_right
 from quiesce_core.server.shares import AdmissionController
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.drills import FakeTemporaryCluster, put_snapshot
 from tests.support.coordinator.parts import AnyRepositories, LeadingJobs, new_repository

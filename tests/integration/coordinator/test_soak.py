@@ -19,19 +19,19 @@ from pathlib import Path
 import pytest
 import structlog
 
-from coordinator.jobs.backup import impact as impact_module
-from coordinator.jobs.backup.timeouts import JobTimeouts
-from coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
-from coordinator.state.jobs import MAX_ENDED_JOBS, is_running
-from coordinator.upkeep import scheduler as scheduler_module
-from coordinator.upkeep.results import UpkeepResults
-from coordinator.upkeep.scheduler import Scheduler
+from dev.harness.waiting import async_until
 from quiesce import errors
-from quiesce.v1 import policy_pb2
-from quiesce.v1.job_pb2 import JOB_KIND_BACKUP, JobState
+from quiesce.v1 import policies_pb2
+from quiesce.v1.jobs_pb2 import JOB_KIND_BACKUP, JobState
+from quiesce_coordinator.cluster_state.job_store import MAX_ENDED_JOBS, is_running
+from quiesce_coordinator.jobs.backup import impact as impact_module
+from quiesce_coordinator.jobs.backup.timeouts import JobTimeouts
+from quiesce_coordinator.policies.policies import EVENT_LIMIT, BackupPolicy, PolicyEvent
+from quiesce_coordinator.upkeep import scheduler as scheduler_module
+from quiesce_coordinator.upkeep.results import UpkeepResults
+from quiesce_coordinator.upkeep.scheduler import Scheduler
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.storage import format_manifest_name
-from scripts.harness.waiting import async_until
 from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import LeadingJobs, make_context, new_repository
 from tests.support.coordinator.specs import make_spec
@@ -54,12 +54,12 @@ DEADLINES = JobTimeouts(
 SPECS = [
     make_spec("usual", every_ms=6 * HOUR, jitter_ms=10 * MINUTE),
     make_spec("often", cron="7 */3 * * *", zone="America/New_York", retries=1),
-    make_spec("patient", every_ms=6 * HOUR, overlap=policy_pb2.OVERLAP_WAIT),
-    make_spec("impatient", cron="40,41 */4 * * *", overlap=policy_pb2.OVERLAP_CANCEL),
+    make_spec("patient", every_ms=6 * HOUR, overlap=policies_pb2.OVERLAP_WAIT),
+    make_spec("impatient", cron="40,41 */4 * * *", overlap=policies_pb2.OVERLAP_CANCEL),
     make_spec("nightly", cron="30 2 * * *", zone="Europe/Berlin"),
     make_spec("at-midnight", cron="0 0 * * *", zone="America/Santiago", jitter_ms=30 * MINUTE),
     make_spec("lord-howe", cron="15 2 * * *", zone="Australia/Lord_Howe"),
-    make_spec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=policy_pb2.MISSED_SKIP),
+    make_spec("workdays", cron="0 6 * * 1-5", zone="Asia/Kolkata", missed=policies_pb2.MISSED_SKIP),
     make_spec("one-database", cron="0 12 * * *", databases=("shop",)),
     make_spec("never-works", cron="0 3,15 * * *", databases=("nowhere",), retries=2),
 ]
@@ -109,7 +109,7 @@ def measure_usage(cluster: WeekCluster) -> ResourceUsage:
         f"{type(one).__module__}.{type(one).__qualname__}"
         for one in gc.get_objects()
         if str(type(one).__module__).partition(".")[0]
-        in ("coordinator", "quiesce", "quiesce_core", "asyncio", "_asyncio")
+        in ("quiesce_coordinator", "quiesce", "quiesce_core", "asyncio", "_asyncio")
         # The event loop keeps a cancelled timer until its time, which is ten minutes at most.
         and not (isinstance(one, asyncio.TimerHandle) and one.cancelled())
     )

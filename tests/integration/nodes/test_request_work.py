@@ -17,15 +17,15 @@ from types import FrameType
 
 import pytest
 
+from dev.harness.cluster import open_blocking_channel, use_test_certificate, without_test_certificate
 from quiesce import AsyncClient, create
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
-from quiesce.v1.record_pb2_grpc import RecordsStub
-from scripts.harness.cluster import open_blocking_channel, use_test_certificate, without_test_certificate
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, GetRequest, Operation, WriteRequest
+from quiesce.v1.records_pb2_grpc import RecordsStub
 from tests.support.nodes.whole_node import run_node
 
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
 MAX_CALLS = {"read": 166, "read of 100 records": 378, "write": 275}
-PACKAGES = {"nodes", "quiesce", "quiesce_core"}
+PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
 REPETITIONS = 40
 
 

@@ -1,4 +1,7 @@
-"""Run one fuzz target: `python -m tests.robustness.fuzz TARGET`. `make fuzz` builds the instrumented library first."""
+"""Run one fuzz target: `python -m tests.robustness.fuzz TARGET`.
+
+`make test-fuzz` builds the instrumented library first.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +12,7 @@ import os
 import sys
 import time
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
 from tests.robustness.fuzz import TARGETS
 
 BUILD = ROOT / "build" / "fuzz"

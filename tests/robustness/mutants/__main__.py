@@ -1,4 +1,4 @@
-"""`make mutants`: plant each deliberate bug in a copy of the project; a test must fail."""
+"""`make test-mutants`: plant each deliberate bug in a copy of the project; a test must fail."""
 
 from __future__ import annotations
 
@@ -16,25 +16,24 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from scripts.harness.paths import ROOT
+from dev.harness.paths import PACKAGE_FOLDERS, ROOT
 from tests.robustness.mutants.catalog import MUTANTS
 from tests.robustness.mutants.mutant import DoesNotApply, Mutant
 
 # What the tests read. The compiled Rust part is in `quiesce_core`.
 _COPIED = (
     "coordinator",
-    "demo",
+    "dev",
     "docs",
     "CHANGELOG.md",
     "examples",
     "nodes",
     "proto",
     "pyproject.toml",
-    "quiesce",
-    "quiesce_core",
-    "quiesce_tools",
+    "client",
+    "core/quiesce_core",
+    "cli",
     "README.md",
-    "scripts",
     "tests",
 )
 _TIMEOUT_S = 600.0
@@ -145,7 +144,8 @@ def _run(kill: str, tree: Path) -> _Run:
     if module == "pytest":
         arguments = ["-x", "--no-header", "-p", "no:cacheprovider", *arguments]
     # The copy comes before the installed package, which is the original.
-    environment = {**os.environ, "PYTHONPATH": str(tree), "CI": "true"}
+    import_path = os.pathsep.join(str(tree / folder) for folder in (".", *PACKAGE_FOLDERS.values()))
+    environment = {**os.environ, "PYTHONPATH": import_path, "CI": "true"}
     try:
         done = subprocess.run(
             [sys.executable, "-m", module, *arguments],

@@ -17,6 +17,10 @@ from typing import Any
 
 import pytest
 
+from dev.harness.archiving import turn_on
+from dev.harness.cli import Answer, quiesce, user_environment
+from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import Client, reasons
 from quiesce.client import Coordinator
 from quiesce.errors import QuiesceError
@@ -25,19 +29,15 @@ from quiesce.records.changes import ChangePosition, format_statement_id
 from quiesce.sql.parsing.parser import parse_script
 from quiesce.sql.scripts import run_script
 from quiesce.sql.writes import changes as sql_changes
-from quiesce.v1.record_pb2 import Operation
-from quiesce.v1.recovery_pb2 import RecoveryReport
+from quiesce.v1.records_pb2 import Operation
+from quiesce.v1.recovery_job_pb2 import RecoveryReport
 from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce_cli.json_forms import to_json
 from quiesce_core.base import failpoints
 from quiesce_core.recovery import worksheet, writer
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot, resolve_target
-from quiesce_tools.json_forms import to_json
-from scripts.harness.archiving import turn_on
-from scripts.harness.cli import Answer, quiesce, user_environment
-from scripts.harness.cluster import Cluster
-from scripts.harness.waiting import until
-from tests.robustness.deaths.recovery_crashes import list_recovery_children
+from tests.robustness.crashes.recovery_crashes import list_recovery_children
 from tests.robustness.undos.model import Key, Link, Recover, Undo
 from tests.support.core.archived_site import ArchivedSite
 from tests.support.nodes.changes import read_changes

@@ -1,4 +1,4 @@
-"""Connects the services of a node as `nodes.daemon.RunningNode` does, but without users and the upkeep of the disk."""
+"""Connects the services of a node as `RunningNode` does, but without users and the upkeep of the disk."""
 
 from __future__ import annotations
 
@@ -9,36 +9,42 @@ from collections.abc import AsyncIterator, Callable, Coroutine
 from concurrent.futures import Executor, Future
 from typing import Any, NoReturn
 
-from nodes.api.changes import ChangesService
-from nodes.api.databases import DatabasesService
-from nodes.api.node import NodeService
-from nodes.api.records import RecordsService
-from nodes.api.views import ReadScheduler, ViewProvider
-from nodes.daemon import run_until_first_completes
-from nodes.data_directory import DataDirectory, NodeIdentity
-from nodes.disk.ballast import Ballast
-from nodes.disk.compactor import Compactor
-from nodes.disk.watermark import Watermark
-from nodes.membership.members import ClusterMembers
-from nodes.serving.calls import ClientCalls
-from nodes.serving.control import ServingControl
-from nodes.serving.gate import CaughtUp, GateState, ServingGate
-from nodes.serving.leadership import NodeLeadership
-from nodes.serving.proposals import LogClock, Proposer
-from nodes.store.index_sort import BATCH_BYTES
-from nodes.worker.runner import CheckpointWorkers
+from dev.harness.waiting import async_until
 from quiesce.errors import QuiesceError
+from quiesce.internal.v1 import (
+    change_log_pb2_grpc,
+    checkpoints_pb2_grpc,
+    database_recovery_pb2_grpc,
+    node_restore_pb2_grpc,
+)
 from quiesce.limits import CHANGE_LOG_BYTES
 from quiesce.text import clock_ms
-from quiesce.v1 import change_pb2_grpc, database_pb2_grpc, node_pb2_grpc, record_pb2_grpc
+from quiesce.v1 import changes_pb2_grpc, databases_pb2_grpc, node_pb2_grpc, records_pb2_grpc
 from quiesce.v1.node_pb2 import CheckpointPosition, DiskLatency, ScrubStatus
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.snapshot.lineage import Lineage
-from scripts.harness.waiting import async_until
+from quiesce_node.api.changes import ChangesService
+from quiesce_node.api.databases import DatabasesService
+from quiesce_node.api.node import NodeService
+from quiesce_node.api.records import RecordsService
+from quiesce_node.api.views import ReadScheduler, ViewProvider
+from quiesce_node.daemon import run_until_first_completes
+from quiesce_node.data_directory import DataDirectory, NodeIdentity
+from quiesce_node.disk.ballast import Ballast
+from quiesce_node.disk.compactor import Compactor
+from quiesce_node.disk.watermark import Watermark
+from quiesce_node.membership.members import ClusterMembers
+from quiesce_node.serving.calls import ClientCalls
+from quiesce_node.serving.control import ServingControl
+from quiesce_node.serving.gate import CaughtUp, GateState, ServingGate
+from quiesce_node.serving.leadership import NodeLeadership
+from quiesce_node.serving.proposals import LogClock, Proposer
+from quiesce_node.store.index_sort import BATCH_BYTES
+from quiesce_node.worker.runner import CheckpointWorkers
 from tests.support.cluster.network import Services
 from tests.support.nodes.entries import Replica, sort_index
 
-_PACKED_METHODS = {f"/quiesce.v1.{method}" for method in ("Records/Scan", "Changes/Watch", "Changes/WatchAll")}
+_PACKED_METHODS = {"/quiesce.v1.Records/Scan", "/quiesce.v1.Changes/Watch", "/quiesce.internal.v1.ChangeLog/WatchAll"}
 _STALL_S = 600.0
 
 
@@ -92,10 +98,15 @@ class NodeServices(Services):
         changes = ChangesService(
             calls, consensus, state, proposals, scheduler, get_limit_bytes=lambda: CHANGE_LOG_BYTES, stall_s=_STALL_S
         )
-        record_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
-        database_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
-        change_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
-        node_pb2_grpc.add_NodeServicer_to_server(self._build_node_service(lineage, calls, latencies), self.grpc)
+        records_pb2_grpc.add_RecordsServicer_to_server(records, self.grpc)
+        databases_pb2_grpc.add_DatabasesServicer_to_server(databases, self.grpc)
+        database_recovery_pb2_grpc.add_DatabaseRecoveryServicer_to_server(databases, self.grpc)
+        changes_pb2_grpc.add_ChangesServicer_to_server(changes, self.grpc)
+        change_log_pb2_grpc.add_ChangeLogServicer_to_server(changes, self.grpc)
+        node = self._build_node_service(lineage, calls, latencies)
+        node_pb2_grpc.add_NodeServicer_to_server(node, self.grpc)
+        checkpoints_pb2_grpc.add_CheckpointsServicer_to_server(node, self.grpc)
+        node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(node, self.grpc)
 
     def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:
         state, data, node_id = self._state, self._data, self._state.node_id

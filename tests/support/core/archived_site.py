@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
-from nodes.offline.restore import restore_node
+from quiesce.internal.v1.peer_pb2 import Command
 from quiesce.records import RID
 from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
-from quiesce.v1.change_pb2 import StandbySource
+from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
-from quiesce.v1.peer_pb2 import Command
-from quiesce.v1.recovery_pb2 import OnConflict, RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import resolve_undo
@@ -25,6 +24,7 @@ from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.lineage import build_takeover
 from quiesce_core.snapshot.manifest import Takeover
+from quiesce_node.offline.restore import restore_node
 from tests.support.core.site import ADA, BOB, CY, NAME, Site
 from tests.support.nodes.changes import read_changes, set_change_log
 from tests.support.nodes.entries import Replica

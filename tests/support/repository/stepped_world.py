@@ -9,13 +9,19 @@ from collections.abc import Callable
 
 import msgspec
 
-from nodes.worker.reuse import find_reusable_content
-from nodes.worker.snapshot import SnapshotBuilder, SnapshotRequest
+from dev.harness.reference_segments import PAGE_POSITIONS
 from quiesce import reasons
 from quiesce.errors import DamagedObject, ErrorKind, QuiesceError, UnknownSnapshot, is_error, suppress_errors
-from quiesce.v1.database_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
+from quiesce.v1.databases_pb2 import DATABASE_STATE_ONLINE, Database, RecordCluster
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import Repository, markers, open_repository
+from quiesce_core.repository.maintenance.garbage import (
+    ABANDONED_MS,
+    WRITER_TTL_MS,
+    WriterLease,
+    collect_garbage,
+    find_unreusable_objects,
+)
 from quiesce_core.repository.removal import (
     READER_PIN_TTL_MS,
     RemovalContext,
@@ -26,15 +32,9 @@ from quiesce_core.repository.removal import (
 )
 from quiesce_core.repository.repository import ObjectListing, list_snapshot_objects, publish_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.garbage import (
-    ABANDONED_MS,
-    WRITER_TTL_MS,
-    WriterLease,
-    collect_garbage,
-    find_unreusable_objects,
-)
 from quiesce_core.snapshot.manifest import ManifestPosition
-from scripts.harness.reference_segments import PAGE_POSITIONS
+from quiesce_node.worker.reuse import find_reusable_content
+from quiesce_node.worker.snapshot import SnapshotBuilder, SnapshotRequest
 from tests.support.nodes.snapshots import MemoryStore
 from tests.support.repository.stepped_actors import Actor
 from tests.support.repository.verification import verify_snapshot

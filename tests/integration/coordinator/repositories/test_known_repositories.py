@@ -8,19 +8,20 @@ from pathlib import Path
 
 import pytest
 
-from coordinator.repositories.access import Repositories
+from dev.harness.s3_server import LOCKED_BUCKET, S3Server
 from quiesce import reasons
 from quiesce.errors import NoLeader, NotAllowed, RepositoryMissing
-from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR, User
-from quiesce.v1.backup_pb2 import CreateBackupRequest
-from quiesce.v1.snapshot_pb2 import AcceptRepositoryRequest
+from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_OPERATOR
+from quiesce.v1.backup_job_pb2 import CreateBackupRequest
+from quiesce.v1.snapshots_pb2 import AcceptRepositoryRequest
+from quiesce.v1.users_pb2 import User
+from quiesce_coordinator.repositories.access import Repositories
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.storage import storage
 from quiesce_core.repository.storage.protection import KEY_FILE_VARIABLE, PLAIN_VARIABLE
 from quiesce_core.server.access import Caller, get_required_right
 from quiesce_core.snapshot.containers import seal_json
-from scripts.harness.s3_server import LOCKED_BUCKET, S3Server
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.copies import HOUR, CopierFixture
 from tests.support.coordinator.parts import make_draft, make_monitor
@@ -64,7 +65,7 @@ async def test_a_replaced_repository_is_refused_until_it_is_accepted(
     create_repository(location, {"cluster": KEY} if change == "same key" else {}, 1)
     make_draft(location, "s1", 2, 5)
     with raises_error(reasons.repository_changed):
-        await running.get(location).publish_snapshot(manifest, 5, {}, {})
+        await running.get(location).publish_draft(manifest, 5, {}, {})
     with raises_error(reasons.repository_changed, match="quiesce repository accept"):
         await start(cluster, location).get(location).check_writable(create=True)
     with raises_error(reasons.repository_changed):

@@ -15,10 +15,7 @@ from typing import Any, TypeVar, cast
 import pytest
 from msgspec.structs import replace
 
-from coordinator.api import snapshot_records as records
-from coordinator.api.snapshot_records import SnapshotRecordsService
-from coordinator.repositories.access import Repositories
-from coordinator.repositories.statements import StatementSearch
+from dev.harness.waiting import async_until
 from quiesce import models, reasons
 from quiesce.client import AsyncCoordinator, Coordinator
 from quiesce.client.coordinator.snapshot_records import ServedDatabase
@@ -26,11 +23,16 @@ from quiesce.errors import DamagedObject, InvalidRequest, NotAllowed, QuiesceErr
 from quiesce.limits import OPEN_SNAPSHOT_DATABASES, SNAPSHOT_READS
 from quiesce.records.changes import ChangePosition
 from quiesce.v1 import snapshot_records_pb2 as messages
-from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER, User
+from quiesce.v1.access_pb2 import ROLE_OPERATOR, ROLE_READER
 from quiesce.v1.node_pb2 import ClusterAncestor, MemberList
-from quiesce.v1.record_pb2 import RecordId
-from quiesce.v1.snapshot_pb2 import GetSnapshotRequest
+from quiesce.v1.records_pb2 import RecordId
 from quiesce.v1.snapshot_records_pb2_grpc import add_SnapshotRecordsServicer_to_server
+from quiesce.v1.snapshots_pb2 import GetSnapshotRequest
+from quiesce.v1.users_pb2 import User
+from quiesce_coordinator.api import snapshot_records as records
+from quiesce_coordinator.api.snapshot_records import SnapshotRecordsService
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.repositories.statements import StatementSearch
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
@@ -39,7 +41,6 @@ from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController, CallerClass, Principal
 from quiesce_core.snapshot.containers import compress
 from quiesce_core.snapshot.manifest import PolicyDocument, decode_manifest
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_pruner, make_snapshots_service
 from tests.support.errors import raises_error

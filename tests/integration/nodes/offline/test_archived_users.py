@@ -11,21 +11,21 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from nodes.offline.restore import restore_node
+from dev.harness.archives import read_plain_text, read_timeline, write_archive
 from quiesce.errors import DamagedObject
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.text import format_exact_time, format_time
-from quiesce.v1.peer_pb2 import Account
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.history import StatementFilter, list_statements
 from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.maintenance.archive_upkeep import copy_archive
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.archive_upkeep import copy_archive
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
 from quiesce_core.snapshot.manifest import encode_manifest
-from quiesce_tools.cli.main import run
-from scripts.harness.archives import read_plain_text, read_timeline, write_archive
+from quiesce_node.offline.restore import restore_node
 from tests.support.nodes.accounts import (
     HASHES,
     KEY,

@@ -16,12 +16,6 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from nodes.data_directory import DataDirectory, read_identity
-from nodes.offline import restore as node_module
-from nodes.offline.cluster_layout import build_layout, read_layout
-from nodes.offline.restore import SnapshotLoad, restore_cluster, restore_node
-from nodes.store import Store, restore_workers
-from nodes.worker.walk import compute_store_content_id
 from quiesce import reasons
 from quiesce.errors import (
     DamagedObject,
@@ -34,12 +28,18 @@ from quiesce.errors import (
     UnknownSnapshot,
 )
 from quiesce.v1.node_pb2 import RestoreProgress, RestoreStep
+from quiesce_cli.terminal.commands.backups.restore import restore_snapshot
+from quiesce_cli.terminal.main import cli, run
+from quiesce_cli.terminal.output import Output
 from quiesce_core.repository import RecoveryPoint, Repository, open_repository
 from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.manifest import PolicyDocument, ProtectionDocument
-from quiesce_tools.cli.commands.backups.restore import restore_snapshot
-from quiesce_tools.cli.main import cli, run
-from quiesce_tools.cli.output import Output
+from quiesce_node.data_directory import DataDirectory, read_identity
+from quiesce_node.offline import restore as node_module
+from quiesce_node.offline.cluster_layout import build_layout, read_layout
+from quiesce_node.offline.restore import SnapshotLoad, restore_local_cluster, restore_node
+from quiesce_node.store import Store, restore_workers
+from quiesce_node.worker.walk import compute_store_content_id
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import scan_cluster
 from tests.support.nodes.snapshots import (
@@ -189,7 +189,7 @@ def test_workers_give_the_same_store_or_an_error(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, killed_in: int | None
 ) -> None:
     monkeypatch.setattr(node_module, "BYTES_PER_WORKER", 1)
-    monkeypatch.setattr("nodes.store.loader.MIN_TABLE_BYTES", 1)
+    monkeypatch.setattr("quiesce_node.store.loader.MIN_TABLE_BYTES", 1)
     start_process, processes = subprocess.Popen, []
 
     def record_process(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
@@ -263,7 +263,7 @@ def test_uncreatable_data_directory_fails(repository: Repository, tmp_path: Path
 def test_restore_of_whole_cluster(repository: Repository, tmp_path: Path) -> None:
     directory = tmp_path / "new"
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
-    report = restore_cluster(directory, repository, "s1", layout)
+    report = restore_local_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["cluster.json", "node-1", "node-2", "node-3", "up.lock"]
     assert read_layout(directory) == layout
     for node_id in (1, 2, 3):
@@ -286,11 +286,11 @@ def test_a_cluster_that_cannot_be_restored_leaves_nothing(repository: Repository
     directory = tmp_path / "new"
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=3, repository="")
     with pytest.raises(DamagedObject):
-        restore_cluster(directory, repository, "s1", layout)
+        restore_local_cluster(directory, repository, "s1", layout)
     assert not directory.exists()
     directory.mkdir()
     with pytest.raises(DamagedObject):
-        restore_cluster(directory, repository, "s1", layout)
+        restore_local_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["up.lock"]
 
 
@@ -300,13 +300,13 @@ def test_restore_refuses_existing_cluster_and_concurrent_restore(repository: Rep
 
     def again(_: RestoreProgress) -> None:
         with raises_error(reasons.directory_in_use):
-            restore_cluster(directory, repository, "s1", layout)
+            restore_local_cluster(directory, repository, "s1", layout)
 
-    restore_cluster(directory, repository, "s1", layout, again)
+    restore_local_cluster(directory, repository, "s1", layout, again)
     # As after a crash between the cluster file and the removal of the marker.
     (directory / "restore.unfinished").touch()
     with raises_error(reasons.directory_not_empty):
-        restore_cluster(directory, repository, "s1", layout)
+        restore_local_cluster(directory, repository, "s1", layout)
     assert contents(directory / "node-1") == expected(build_sample_store())
 
 
@@ -315,7 +315,7 @@ def test_killed_cluster_restore_can_be_repeated(repository: Repository, tmp_path
     (directory / "node-7" / "store").mkdir(parents=True)
     (directory / "restore.unfinished").touch()
     layout = build_layout(directory, host="127.0.0.1", first_port=7200, nodes=1, repository="")
-    restore_cluster(directory, repository, "s1", layout)
+    restore_local_cluster(directory, repository, "s1", layout)
     assert names(directory) == ["cluster.json", "node-1", "up.lock"]
 
 
@@ -356,7 +356,7 @@ def test_restore_command_refuses_invalid_usage(
     arguments: list[str],
     error: ErrorKind | type[click.UsageError],
 ) -> None:
-    monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     given = [argument.format(r=repository.location, d=tmp_path / "new") for argument in arguments]
     with pytest.raises((QuiesceError, click.UsageError)) as caught:
         cli.main(["restore", *given], obj=Output(), standalone_mode=False)
@@ -477,7 +477,7 @@ def test_restore_without_response_names_the_certificates(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """A coordinator that has lost its cluster cannot check the token of a user."""
-    monkeypatch.setattr("quiesce_tools.cli.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("quiesce_cli.terminal.commands.backups.restore.LONG_TIMEOUT_S", 0.2)
     assert (
         run(["restore", "s1", "--coordinator", "127.0.0.1:1", "--member", "1=127.0.0.1:2", "--wait", "1s"])
         == Unavailable.exit_code

@@ -10,20 +10,20 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from nodes.state.pending import PendingChanges
-from nodes.store import keys
-from nodes.store.engine import INDEXES, META, RECORDS
-from nodes.worker.walk import TallyMismatch
 from quiesce import reasons
 from quiesce.errors import ExitCode, InvalidRequest
-from quiesce.v1 import database_pb2 as db
+from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.node_pb2 import RestoreExclusions
+from quiesce_cli.terminal.main import run
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.storage import storage
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.omissions import NEVER_INCLUDED
 from quiesce_core.snapshot.pages import DATABASE_PAGE
-from quiesce_tools.cli.main import run
+from quiesce_node.state.pending import PendingChanges
+from quiesce_node.store import keys
+from quiesce_node.store.engine import INDEXES, META, RECORDS
+from quiesce_node.worker.walk import TallyMismatch
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.directories import list_open_files

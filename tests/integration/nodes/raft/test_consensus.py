@@ -7,9 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.raft.applier import CommittedEntry
-from nodes.raft.disk import Disk
-from nodes.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
+from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.addresses import to_client_address
 from quiesce.errors import (
@@ -23,10 +21,12 @@ from quiesce.errors import (
     WrongCluster,
     is_error,
 )
+from quiesce.internal.v1.peer_pb2 import Command, LogEntry
 from quiesce.v1.node_pb2 import NODE_ROLE_FOLLOWER, NODE_ROLE_LEADER
-from quiesce.v1.peer_pb2 import Command, LogEntry
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, CallerClass, Principal
-from scripts.harness.waiting import async_until
+from quiesce_node.raft.applier import CommittedEntry
+from quiesce_node.raft.disk import Disk
+from quiesce_node.raft.node import AppendedProposals, Proposal, RaftNode, pack_proposals
 from tests.support.errors import raises_error
 from tests.support.nodes.raft_group import CLUSTER_ID, RaftGroup, command, send
 

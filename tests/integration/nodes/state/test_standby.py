@@ -10,18 +10,19 @@ from pathlib import Path
 import pytest
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 
-from coordinator.standby.supervisor import read_source_end
-from nodes.state.used_ids import VERSION_JUMP
 from quiesce import reasons
 from quiesce.errors import DamagedObject, InvalidRequest
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest, ChangeRoleRequest
 from quiesce.records.changes import ChangePosition
-from quiesce.v1 import database_pb2 as db
-from quiesce.v1.change_pb2 import ApplyChangesRequest, ChangeRoleRequest, WatchResponse
-from quiesce.v1.record_pb2 import OpenSessionRequest
+from quiesce.v1 import databases_pb2 as db
+from quiesce.v1.changes_pb2 import WatchResponse
+from quiesce.v1.records_pb2 import OpenSessionRequest
+from quiesce_coordinator.standby.supervisor import read_source_end
 from quiesce_core.repository import markers
 from quiesce_core.repository.archive import archive_format
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.snapshot.containers import compute_digest
+from quiesce_node.state.used_ids import VERSION_JUMP
 from tests.support.errors import raises_error
 from tests.support.nodes import entries
 from tests.support.nodes.accounts import create_user

@@ -1,4 +1,4 @@
-"""nodes/worker/priority.py: workers take only time that is left over, and end all the same."""
+"""nodes/quiesce_node/worker/priority.py: workers take only time that is left over, and end all the same."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ import tempfile
 
 import pytest
 
-from nodes.worker import priority
-from nodes.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
-from quiesce.v1.node_pb2 import SnapshotProgress
-from scripts.harness.paths import ROOT
+from dev.harness.paths import ROOT
+from quiesce.internal.v1.checkpoints_pb2 import SnapshotProgress
+from quiesce_node.worker import priority
+from quiesce_node.worker.priority import NICE, SHARE_WINDOW_S, ProcessorShare, YieldingThrottle, lower_priority
 from tests.support.nodes import busy_machine
 
 _NOBODY = 65534

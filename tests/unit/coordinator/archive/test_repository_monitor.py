@@ -10,21 +10,21 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from coordinator.policies.policies import BackupPolicy
-from coordinator.policies.store import PolicyStore
-from coordinator.repositories.access import Repositories
-from coordinator.upkeep.queue import WorkQueue
-from coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
-from coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce.errors import RepositoryMissing
 from quiesce.text import clock_ms
+from quiesce_coordinator.policies.policies import BackupPolicy
+from quiesce_coordinator.policies.store import PolicyStore
+from quiesce_coordinator.repositories.access import Repositories
+from quiesce_coordinator.upkeep.queue import WorkQueue
+from quiesce_coordinator.upkeep.repository_monitor import CHECK_INTERVAL_S, RepositoryMonitor
+from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 from quiesce_core.base.throttle import Throttle
 from quiesce_core.repository import open_repository
+from quiesce_core.repository.maintenance.copying import copy_snapshot
+from quiesce_core.repository.maintenance.damage import repair_repository, report_damage
+from quiesce_core.repository.maintenance.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.repository.removal import remove_snapshot
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.copying import copy_snapshot
-from quiesce_core.repository.upkeep.damage import repair_repository, report_damage
-from quiesce_core.repository.upkeep.garbage import ABANDONED_MS, collect_garbage
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.parts import make_context, make_draft, make_monitor

@@ -19,22 +19,22 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from coordinator.api.snapshots import RetentionService
-from coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
-from coordinator.policies.retention import RetentionCandidate, plan_retention
-from coordinator.policies.timetable import Timetable
-from coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
+from dev.harness.waiting import async_until
 from quiesce import errors, reasons
 from quiesce.client import AsyncCoordinator
 from quiesce.client.coordinator.policies import AsyncRetention
 from quiesce.limits import COPY_WAIT_DAYS
 from quiesce.rpc.conversion import to_protos
 from quiesce.text import DAY_MS
-from quiesce.v1 import retention_pb2_grpc, snapshot_pb2_grpc
+from quiesce.v1 import retention_pb2_grpc, snapshots_pb2_grpc
+from quiesce_coordinator.api.snapshots import RetentionService
+from quiesce_coordinator.policies.policies import BackupPolicy, CopyState, PolicyRuns, RunKind
+from quiesce_coordinator.policies.retention import RetentionCandidate, plan_retention
+from quiesce_coordinator.policies.timetable import Timetable
+from quiesce_coordinator.upkeep.pruner import CopyConstraints, SnapshotOwner, StillRetained, remove_expired_snapshot
 from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.removal import pin_snapshot, pin_while_reading
 from quiesce_core.snapshot.manifest import decode_manifest
-from scripts.harness.waiting import async_until
 from tests.support.cluster import InProcessCluster
 from tests.support.cluster.network import MemoryServer
 from tests.support.coordinator.parts import make_snapshots_service, new_repository
@@ -49,7 +49,7 @@ async def running(tmp_path: Path) -> AsyncIterator[tuple[Coordinator, AsyncReten
     server = MemoryServer()
     retention_pb2_grpc.add_RetentionServicer_to_server(RetentionService(pruner=coordinator.keeper), server.grpc)
     service = make_snapshots_service(coordinator.keeper, coordinator.repository, lambda: coordinator.time_ms)
-    snapshot_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
+    snapshots_pb2_grpc.add_SnapshotsServicer_to_server(service, server.grpc)
     async with AsyncCoordinator(server.address) as client:
         coordinator.snapshots = client.snapshots
         yield coordinator, client.retention

@@ -12,15 +12,12 @@ from unittest import mock
 
 import pytest
 
-from nodes.api.call_groups import UNGROUPED_CALLS
-from nodes.api.records import RecordsService
-from nodes.store import StoreView
 from quiesce import reasons
 from quiesce.errors import DamagedStore, InvalidRequest, NotLeader
+from quiesce.internal.v1.peer_pb2 import Command, Outcome
 from quiesce.limits import BATCHED_REQUESTS, LARGE_RESPONSES, OPEN_BATCHED_REQUESTS
 from quiesce.v1.access_pb2 import ROLE_ADMIN, ROLE_DEVELOPER
-from quiesce.v1.peer_pb2 import Command, Outcome
-from quiesce.v1.record_pb2 import (
+from quiesce.v1.records_pb2 import (
     READ_CONSISTENCY_STALE,
     CombineRequest,
     CombineResponse,
@@ -37,6 +34,9 @@ from quiesce_core.server.access import CALLER, ROLE_RIGHTS, Authorizer, Caller
 from quiesce_core.server.calls import Context
 from quiesce_core.server.measurements import ClientLatencies
 from quiesce_core.server.shares import Pool
+from quiesce_node.api.call_groups import UNGROUPED_CALLS
+from quiesce_node.api.records import RecordsService
+from quiesce_node.store import StoreView
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
     Replica,

@@ -10,13 +10,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from nodes.worker import deltas
+from dev.harness.reference_segments import encode_page
 from quiesce.errors import QuiesceError, RepositoryUnusable
 from quiesce_core.repository import DirectoryStore, markers, open_repository
 from quiesce_core.repository.archive.window import compute_window
 from quiesce_core.repository.keys.keys import create_repository, generate_key
+from quiesce_core.repository.maintenance.damage import scrub_repository
 from quiesce_core.repository.storage import storage
-from quiesce_core.repository.upkeep.damage import scrub_repository
 from quiesce_core.snapshot.containers import (
     MalformedObject,
     compress_delta,
@@ -29,7 +29,7 @@ from quiesce_core.snapshot.containers import (
 )
 from quiesce_core.snapshot.manifest import Manifest
 from quiesce_core.snapshot.pages import PAGE_POSITIONS
-from scripts.harness.reference_segments import encode_page
+from quiesce_node.worker import deltas
 from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_snapshot
 from tests.support.repository.contents import read_live_records, read_snapshot_records
 from tests.support.repository.stores import WatchedStore

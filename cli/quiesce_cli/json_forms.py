@@ -1,0 +1,76 @@
+"""The JSON form of results, for the commands and the status page. It is derived, so a new field needs no code here."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+import msgspec
+from google.protobuf.message import Message
+
+from quiesce.errors import QuiesceError
+from quiesce.records import RID
+from quiesce.records.changes import ChangePosition, format_statement_id
+from quiesce.rpc.fields import TIMESTAMP_FIELDS, get_enum_word
+from quiesce.text import format_rfc3339
+from quiesce.v1 import changes_pb2, records_pb2
+
+
+def to_json(result: object) -> Any:
+    """Return a result as plain values. It may consist of messages, dataclasses, structs, dicts and lists.
+
+    A message has all its fields, with their names in the protocol. Unlike in protobuf's own JSON, numbers stay numbers,
+    enums are words, and log positions and statement ids have the form that options accept. A field that is not set is
+    None. Bytes are hexadecimal. A time like `started_ms` also has its RFC 3339 form as `started`.
+    """
+    return msgspec.to_builtins(result, enc_hook=encode_hook)
+
+
+def encode_hook(value: object) -> object:
+    """Return a value that msgspec cannot encode, such as a message or its maps and lists, in a form that it can."""
+    match value:
+        case changes_pb2.ChangePosition():
+            return str(ChangePosition.from_message(value))
+        case records_pb2.RecordId():
+            return str(RID.from_proto(value))
+        case Message():
+            return _convert_message(value)
+        case QuiesceError():
+            return value.message()
+        case Path() | str():
+            return str(value)
+        case Mapping():
+            return dict(value)
+        case Sequence():
+            return list(value)
+    raise TypeError(f"{type(value).__name__} has no JSON form")
+
+
+def _convert_message(message: Message) -> dict[str, object]:
+    json_form: dict[str, object] = {}
+    for field in message.DESCRIPTOR.fields:
+        value = getattr(message, field.name)
+        if field.has_presence and not message.HasField(field.name):
+            json_form[field.name] = None
+        elif field.is_repeated and field.message_type is None:
+            json_form[field.name] = [_convert_field(field, item) for item in value]
+        else:
+            json_form[field.name] = _convert_field(field, value)
+        if field.name in TIMESTAMP_FIELDS:
+            json_form.setdefault(field.name.removesuffix("_ms"), format_rfc3339(value))
+    return json_form
+
+
+def _convert_field(field: Any, value: Any) -> object:
+    if field.enum_type is not None:
+        return get_enum_word(field.enum_type, value)
+    # The protocol uses this type for the ids of statements. JavaScript and jq would round them as numbers.
+    if field.type == field.TYPE_FIXED64:
+        return format_statement_id(value) if value else None
+    return value.hex() if isinstance(value, bytes) else value
+
+
+def format_enum(message: Message, name: str) -> str:
+    """Return a field of a message that is an enum as words, such as `catching up`."""
+    return get_enum_word(message.DESCRIPTOR.fields_by_name[name].enum_type, getattr(message, name))

@@ -1,0 +1,256 @@
+"""What reads, writes and scans of records return.
+
+Each object has the log index of its answer in `log_index`. A scan can continue on another node after a failure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterable, Iterator
+from dataclasses import dataclass
+from typing import Self
+
+from quiesce.client.calls import CallDispatcher, is_outcome_ambiguous
+from quiesce.errors import QuiesceError
+from quiesce.records import RID, Record
+from quiesce.records.changes import WatchToken
+from quiesce.records.types import build_pydantic_hook
+from quiesce.rpc.method import Idempotency
+from quiesce.v1 import records_pb2
+from quiesce.v1.records_pb2 import ScanRequest, ScanResponse
+
+
+class GetResult(dict[RID, Record]):
+    """A `dict` of the records that exist, by their ids. To build a DataFrame, pass `list(result.values())`.
+
+    Attributes:
+        log_index: the log index of the state that was read.
+
+    Example:
+        >>> shop.get([ada.rid, grace.rid])[ada.rid]["name"]
+        'Ada'
+    """
+
+    log_index = 0
+    __get_pydantic_core_schema__ = build_pydantic_hook(dict[RID, Record])
+
+    @classmethod
+    def from_records(cls, log_index: int, records: Iterable[Record]) -> Self:
+        """Build the result of a read."""
+        result = cls((record.rid, record) for record in records)
+        result.log_index = log_index
+        return result
+
+
+class Matches(list[Record]):
+    """A `list` of the records that have one key of an index.
+
+    Attributes:
+        truncated: whether the index contains more records with this key than the call asked for.
+
+    Example:
+        >>> [matches] = shop.lookup("Person.name", [["Ada"]])
+        >>> matches[0]["born"], matches.truncated
+        (1815, False)
+    """
+
+    truncated = False
+    __get_pydantic_core_schema__ = build_pydantic_hook(list[Record])
+
+    @classmethod
+    def from_proto(cls, match: records_pb2.LookupMatch) -> Self:
+        """Convert from the protocol message."""
+        matches = cls(map(Record.from_proto, match.records))
+        matches.truncated = match.truncated
+        return matches
+
+
+class LookupResult(list[Matches]):
+    """A `list` with the matches of each key, in the order of the keys.
+
+    Attributes:
+        log_index: the log index of the state that was read.
+
+    Example:
+        >>> [len(matches) for matches in shop.lookup("Person.name", [["Ada"], ["Alan"]])]
+        [1, 0]
+    """
+
+    log_index = 0
+    __get_pydantic_core_schema__ = build_pydantic_hook(list[Matches])
+
+    @classmethod
+    def from_proto(cls, response: records_pb2.LookupResponse) -> Self:
+        """Convert from the protocol message."""
+        result = cls(map(Matches.from_proto, response.matches))
+        result.log_index = response.index
+        return result
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenRecord:
+    """The result of one operation of a write. It does not contain the fields of the record.
+
+    Attributes:
+        rid: the id of the record. For `expect_free_key`, it is `#0:0`.
+        version: the version of the record after the write.
+
+    Example:
+        >>> [alan] = shop.write([create({"name": "Alan"}, class_name="Person")])
+        >>> alan.version, shop.get([alan.rid])[alan.rid]["name"]
+        (1, 'Alan')
+    """
+
+    rid: RID
+    version: int
+
+
+class WriteResult(list[WrittenRecord]):
+    """A `list` with the result of each operation of a write, in order.
+
+    Attributes:
+        log_index: the log index of the write. A stale read with this `min_index` sees the write.
+
+    Example:
+        >>> result = shop.write([delete(grace.rid)])
+        >>> shop.get([grace.rid], stale=True, min_index=result.log_index)
+        {}
+    """
+
+    log_index = 0
+    __get_pydantic_core_schema__ = build_pydantic_hook(list[WrittenRecord])
+
+    @classmethod
+    def from_proto(cls, response: records_pb2.WriteResponse) -> Self:
+        """Convert from the protocol message."""
+        result = cls(WrittenRecord(RID.from_proto(record), record.version) for record in response.written)
+        result.log_index = response.index
+        return result
+
+
+class _ScanProgress:
+    """What both forms of a scan know after their batches."""
+
+    log_index = 0
+    watch_token: WatchToken | None = None
+
+    def _open_batch(self, encoded: bytes) -> Iterator[records_pb2.Record]:
+        batch = ScanResponse.FromString(encoded)
+        # A resumed scan has later states, too. A watch must begin at the earliest one.
+        if not self.log_index and batch.HasField("watch_token"):
+            self.watch_token = WatchToken.from_message(batch.watch_token)
+        self.log_index = batch.index
+        return iter(batch.records)
+
+
+class AsyncScan(_ScanProgress, AsyncIterator[Record]):
+    """The records of a scan, one by one. The attributes are set when the first record, or the end, is read.
+
+    Attributes:
+        log_index: the log index of the last record.
+        watch_token: `watch` continues from this token with exactly the later changes. None: the change log is off.
+
+    Example:
+        >>> [person["name"] for person in shop.scan(class_name="Person")]
+        ['Ada', 'Grace']
+    """
+
+    def __init__(self, batches: AsyncGenerator[bytes, None]) -> None:
+        """Read the records from serialized messages ScanResponse."""
+        self.batches = batches
+        self._records: Iterator[records_pb2.Record] = iter(())
+
+    async def __anext__(self) -> Record:
+        while (record := next(self._records, None)) is None:
+            self._records = self._open_batch(await anext(self.batches))
+        return Record.from_proto(record)
+
+    async def aclose(self) -> None:
+        """End the scan early.
+
+        Example:
+            >>> scan = shop.scan()
+            >>> first = next(scan)
+            >>> scan.close()
+        """
+        await self.batches.aclose()
+
+
+class Scan(_ScanProgress, Iterator[Record]):
+    """The records of a scan, one by one. It has the attributes `log_index` and `watch_token` of AsyncScan.
+
+    Example:
+        >>> [person["name"] for person in shop.scan(class_name="Person")]
+        ['Ada', 'Grace']
+    """
+
+    def __init__(self, batches: Generator[bytes, None, None]) -> None:
+        """Read the records from serialized messages ScanResponse."""
+        self._batches = batches
+        self._records: Iterator[records_pb2.Record] = iter(())
+
+    def __next__(self) -> Record:
+        while (record := next(self._records, None)) is None:
+            self._records = self._open_batch(next(self._batches))
+        return Record.from_proto(record)
+
+    def close(self) -> None:
+        """End the scan early.
+
+        Example:
+            >>> scan = shop.scan()
+            >>> first = next(scan)
+            >>> scan.close()
+        """
+        self._batches.close()
+
+
+async def scan_batches(
+    calls: CallDispatcher, request: ScanRequest, *, resume: bool, timeout_s: float | None
+) -> AsyncGenerator[bytes, None]:
+    """Stream a scan. With `resume`, continue after the last record on another node if the node fails.
+
+    The records after a failure may be of a later state than the records before it. So the caller must ask for it.
+    """
+    cluster_id = ""
+    while True:
+        attempts = calls.new_retry_state("the scan", Idempotency.READ_ONLY, timeout_s)
+        # After a failover, the new primary may lack records that the scan has delivered.
+        attempts.pin_to_cluster(cluster_id)
+        batches = calls.stream_with_retries(lambda node: node.packed_scan, request, attempts)
+        resume_request: ScanRequest | None = None
+        try:
+            async for batch in batches:
+                if resume:
+                    resume_request = (
+                        _build_resume_request(resume_request or request, ScanResponse.FromString(batch))
+                        or resume_request
+                    )
+                yield batch
+            return
+        except QuiesceError as error:
+            # Continue only if this round delivered records. Otherwise the retries might never end.
+            if resume_request is None or not (error.retryable or is_outcome_ambiguous(error)):
+                raise
+        finally:
+            await batches.aclose()
+        if request.limit and not resume_request.limit:
+            return
+        request = resume_request
+        cluster_id = attempts.cluster_id
+
+
+def _build_resume_request(request: ScanRequest, batch: ScanResponse) -> ScanRequest | None:
+    """Return the request for the records after a batch, or None if the batch has no records.
+
+    Its `limit` is 0 if the batch has reached the limit.
+    """
+    if not batch.records:
+        return None
+    resume_request = ScanRequest()
+    resume_request.CopyFrom(request)
+    last_record = batch.records[-1]
+    resume_request.after.CopyFrom(records_pb2.RecordId(cluster=last_record.cluster, position=last_record.position))
+    # Otherwise a node that is behind would return an earlier state.
+    resume_request.min_index = max(request.min_index, batch.index)
+    resume_request.limit = max(0, request.limit - len(batch.records))
+    return resume_request

@@ -1,0 +1,607 @@
+"""SQL for the clients: connects `quiesce.sql`, which runs in this process, to the cluster.
+
+`quiesce.sql` is synchronous. In a blocking client it runs in the caller's thread, in an asynchronous client in a worker
+thread. Either way its reads run in the client's event loop. All reads of a query go to one view on one node, unless
+it has only one read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import ctypes
+import threading
+import time
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import is_dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+
+from quiesce import reasons
+from quiesce.client.calls import CallDispatcher, RetryState, is_outcome_ambiguous
+from quiesce.client.connections import Connection, Request, Response
+from quiesce.client.results import WriteResult
+from quiesce.client.sql.options import DEFAULT_OPTIONS, StatementOptions
+from quiesce.client.sql.single_reads import KnownDefinition, SingleRead, ViewNeeded, may_need_one_read
+from quiesce.errors import ClusterReplaced, QuiesceError, ServerOverloaded, StatementTimeout, is_error
+from quiesce.indexing import KeyInterval
+from quiesce.limits import INDEX_PAGE_ENTRIES, INDEX_RANGES, MESSAGE_BYTES
+from quiesce.records import RID, RawRecord, arguments, encode_key
+from quiesce.records.schema import Schema
+from quiesce.rpc.method import Idempotency
+from quiesce.sql.database_access import DatabaseView, IndexPage, ScannedRecord
+from quiesce.sql.execution import StatementResult, WriteStatement, run_command, run_query
+from quiesce.sql.parsing.parameters import Parameters
+from quiesce.sql.parsing.parser import is_script, parse_script, parse_statement
+from quiesce.sql.reads.queries import QueryExecutor
+from quiesce.sql.record_writes import RecordWrite, build_operations
+from quiesce.sql.rows import SqlRow
+from quiesce.sql.scripts import check_script, run_script
+from quiesce.sql.syntax import Select
+from quiesce.v1 import records_pb2
+from quiesce.v1.databases_pb2 import Database, SchemaChange
+from quiesce.v1.records_pb2 import Operation
+
+if TYPE_CHECKING:
+    from grpc.aio import UnaryStreamMultiCallable, UnaryUnaryMultiCallable
+
+# Maximum number of records for one index key. If a key has more, the query reads it as a range.
+MAX_LOOKUP_RECORDS = 10_000
+_RANGE_REQUEST_BYTES = 512 << 10
+_OPERATION = "the query"
+# The worker thread delivers rows in steps: at most this number, or those that it finds within _STEP_S seconds.
+_STEP_ROWS = 250
+_STEP_S = 0.01
+# A cancelled statement stops at its next read. If it only computes, it is interrupted after this time.
+_CANCEL_GRACE_S = 1.0
+Result = TypeVar("Result")
+
+
+class CoroutineRunner(Protocol):
+    """The event loop of a client, as another thread uses it."""
+
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine in the loop, and wait for its result."""
+
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine in the loop, and do not wait."""
+
+
+class StatementClient(Protocol):
+    """The part of AsyncRawClient that a statement uses."""
+
+    definitions: dict[str, KnownDefinition]
+
+    async def write(
+        self,
+        database: str,
+        operations: Sequence[Operation],
+        *,
+        cluster_id: str = "",
+        database_id: int = 0,
+        statement_id: int = 0,
+        statement_continues: bool = False,
+        timeout_s: float | None = None,
+    ) -> WriteResult:
+        """Apply operations as one transaction."""
+
+    async def alter_schema(
+        self, name: str, changes: Sequence[SchemaChange], *, timeout_s: float | None = None
+    ) -> Database:
+        """Apply all changes to the schema of a database, or none."""
+
+    async def open_view(self, database: str, options: StatementOptions) -> NodeView:
+        """Open the current state of a database."""
+
+    async def read_without_view(self, select_method: Any, request: Any, options: StatementOptions) -> Any:
+        """Send the only read of a query."""
+
+
+def execute_query(
+    client: StatementClient,
+    loop: CoroutineRunner,
+    database: str,
+    statement: str | Select,
+    values: Sequence[Any] = (),
+    named_values: Mapping[str, Any] | None = None,
+    options: StatementOptions = DEFAULT_OPTIONS,
+) -> Generator[SqlRow]:
+    """Parse a query, and return its rows. AsyncDatabase.query describes the arguments and errors."""
+    access, select = ClientDatabase(client, loop, database, options), parse_argument(statement, values, named_values)
+    rows_of_view = run_query(access, select)
+    definition = client.definitions.get(database)
+    if definition is None or not isinstance(select, Select) or not may_need_one_read(select):
+        return rows_of_view
+
+    def try_single_read() -> Generator[SqlRow]:
+        read = SingleRead(definition, partial(client.read_without_view, options=options))
+        view = ClientView(definition.schema, read, loop)
+        rows: Iterable[SqlRow]
+        try:
+            rows = read.collect_rows(lambda: QueryExecutor(view).execute_select(select))
+        except ViewNeeded:
+            rows = rows_of_view
+        yield from rows
+
+    return try_single_read()
+
+
+def execute_command(
+    client: StatementClient,
+    loop: CoroutineRunner,
+    database: str,
+    statement: str | WriteStatement,
+    values: Sequence[Any] = (),
+    named_values: Mapping[str, Any] | None = None,
+    options: StatementOptions = DEFAULT_OPTIONS,
+) -> StatementResult:
+    """Parse and run a statement that changes something, or a script. AsyncDatabase.command has the details."""
+    if isinstance(statement, str) and is_script(statement):
+        statements = parse_script(statement, Parameters(values, named_values))
+        check_script(statements)
+        return run_script(ClientDatabase(client, loop, database, options), statements)
+    return run_command(ClientDatabase(client, loop, database, options), parse_argument(statement, values, named_values))
+
+
+def split_parameters(parameters: arguments.SqlParameters | None) -> tuple[Sequence[Any], Mapping[str, Any]]:
+    """Return the values of `?` and the values of `:name` in the argument `parameters` of a client."""
+    if parameters is None:
+        return (), {}
+    if isinstance(parameters, Mapping):
+        return (), parameters
+    # A set has no order, and the others are single values, although Python can iterate over them.
+    if isinstance(parameters, str | bytes | bytearray | set | frozenset) or not isinstance(parameters, Iterable):
+        expected = 'a list for `?`, such as ["Ada"], or a dict for `:name`, such as {"name": "Ada"}'
+        raise arguments.build_argument_error("parameters", expected, parameters)
+    return list(parameters), {}
+
+
+def parse_argument(statement: object, values: Sequence[Any], named_values: Mapping[str, Any] | None) -> object:
+    """Return the syntax tree for the argument `statement` of a client, which is a text or already a tree."""
+    if isinstance(statement, str) and statement.strip():
+        return parse_statement(statement, parameters=Parameters(values, named_values))
+    if not is_dataclass(statement):
+        raise arguments.build_argument_error(
+            "statement", 'the text of a statement, such as "SELECT FROM Person"', statement
+        )
+    return statement
+
+
+class StatementThread:
+    """Runs one statement in a thread, for a client whose event loop must not wait.
+
+    It is a thread of its own. In a pool, statements that wait for a place on a node could take the threads that other
+    statements need to end. A caller that runs only whole statements, with `run_statement`, may pass a pool to limit
+    them.
+    """
+
+    def __init__(self, pool: ThreadPoolExecutor | None = None) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._executor = pool or ThreadPoolExecutor(1, "quiesce-statement")
+        self._is_shared_pool = pool is not None
+        self._lock = threading.Lock()
+        self._running: Future[Any] | None = None
+        self._cancelled = False
+        # The thread, while it runs a step.
+        self._thread_id: int | None = None
+        self._last_step: Future[Any] | None = None
+        # Whether the statement has sent a write or a change of the schema, with whatever result.
+        self.has_sent_change = False
+
+    async def run_statement(self, execute: Callable[[], Result]) -> Result:
+        """Run a whole statement, and return its result."""
+        try:
+            return await self._run_in_thread(execute)
+        finally:
+            if not self._is_shared_pool:
+                self._executor.shutdown(wait=False)
+
+    async def stream_rows(self, execute: Callable[[], Generator[Result]]) -> AsyncGenerator[Result, None]:
+        """Yield the rows of the generator that `execute` returns."""
+        try:
+            rows = await self._run_in_thread(execute)
+            try:
+                while batch := await self._run_in_thread(lambda: _fetch_row_batch(rows)):
+                    for row in batch:
+                        yield row
+            except GeneratorExit:
+                # No step is running. Do not await here: at its end, `asyncio.run` closes this generator and the one
+                # that wraps it concurrently, and logs an error if one of them is suspended.
+                rows.close()
+                raise
+            except BaseException:
+                # If a step was cancelled, the thread ends it first.
+                await asyncio.shield(self._submit_step(rows.close))
+                raise
+        finally:
+            self._executor.shutdown(wait=False)
+
+    def call_when_idle(self, callback: Callable[[], object]) -> None:
+        """Call a function in the event loop as soon as no step runs. A cancelled step may still run for a moment."""
+        if self._last_step is None or self._last_step.done():
+            callback()
+        else:
+            asyncio.wrap_future(self._last_step).add_done_callback(
+                # Otherwise asyncio would log an error that was never read.
+                lambda step: (step.cancelled() or step.exception(), callback())
+            )
+
+    def _submit_step(self, function: Callable[[], Result]) -> asyncio.Future[Result]:
+        self._last_step = self._executor.submit(contextvars.copy_context().run, function)
+        return asyncio.wrap_future(self._last_step)
+
+    async def _run_in_thread(self, function: Callable[[], Result]) -> Result:
+        """Run a step in the thread. If this call is cancelled, the read that the thread waits for is cancelled too."""
+        try:
+            return await self._submit_step(lambda: self._run_step(function))
+        except asyncio.CancelledError:
+            with self._lock:
+                self._cancelled = True
+                if self._running is not None:
+                    self._running.cancel()
+            self._loop.call_later(_CANCEL_GRACE_S, self._interrupt_step)
+            raise
+
+    def _interrupt_step(self) -> None:
+        """End a step that still runs. A short query can compute for years on records that it has already read.
+
+        A flag that the evaluator checks would miss the loops inside one operator, the parser, and each sort.
+        """
+        with self._lock:
+            if self._thread_id is not None:
+                # The exception arrives before `_run_step` returns, because that method needs the lock. It is never
+                # withdrawn: after that, Python 3.11 loops for ever in any thread with a profiler or debugger.
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(
+                    ctypes.c_ulong(self._thread_id), ctypes.py_object(asyncio.CancelledError)
+                )
+                self._thread_id = None
+
+    # --- called by the thread
+
+    def _run_step(self, function: Callable[[], Result]) -> Result:
+        self._thread_id = threading.get_ident()
+        try:
+            return function()
+        finally:
+            with self._lock:
+                self._thread_id = None
+
+    def run(self, coroutine: Coroutine[Any, Any, Result]) -> Result:
+        """Run a coroutine in the loop of the client, and wait for its result."""
+        with self._lock:
+            if self._cancelled:
+                coroutine.close()
+                raise CancelledError
+            future = asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+            self._running = future
+        return future.result()
+
+    def start(self, coroutine: Coroutine[Any, Any, object]) -> None:
+        """Run a coroutine in the loop of the client, also after the statement was cancelled."""
+        if self._loop.is_closed():
+            coroutine.close()
+        else:
+            asyncio.run_coroutine_threadsafe(coroutine, self._loop)
+
+
+def _fetch_row_batch(rows: Iterator[Result]) -> list[Result]:
+    batch = []
+    deadline_s = time.monotonic() + _STEP_S
+    for row in rows:
+        batch.append(row)
+        if len(batch) == _STEP_ROWS or time.monotonic() > deadline_s:
+            break
+    return batch
+
+
+class ClientDatabase:
+    """The database of statements that run one after the other, as `quiesce.sql` uses it (`DatabaseAccess`).
+
+    It stays with the database that its first view has found. If another database gets the name, later views and writes
+    raise DatabaseReplaced, because the record ids and versions that were read mean nothing there.
+
+    A move to a new primary counts as the loss of the view, because a failover may have lost what the statement has read
+    or written. So a statement begins again only if neither it nor an earlier statement of its script has written.
+    """
+
+    def __init__(
+        self, client: StatementClient, loop: CoroutineRunner, name: str, options: StatementOptions = DEFAULT_OPTIONS
+    ) -> None:
+        self._client = client
+        self._options = options
+        self._loop = loop
+        self._name = arguments.check_database_name(name)
+        self._open_views: set[NodeView] = set()
+        self._view_error: QuiesceError | None = None
+        # The id of the database in the first view. 0: there was no view yet.
+        self._database_id = 0
+        # The cluster of the last view. Empty: there was none since the start, or since the last move.
+        self._cluster_id = ""
+        self._has_written = False
+
+    @contextmanager
+    def open_view(self) -> Iterator[ClientView]:
+        """Open the current state for reading."""
+        node_view = self._loop.run(self._client.open_view(self._name, self._options))
+        self._open_views.add(node_view)
+        try:
+            if self._cluster_id not in ("", node_view.cluster_id):
+                error = ClusterReplaced(successor_id=node_view.cluster_id)
+                self._record_move(error)
+                raise error
+            self._cluster_id = node_view.cluster_id
+            if self._database_id not in (0, node_view.database.id):
+                raise reasons.database_replaced(database=self._name)
+            self._database_id = node_view.database.id
+            yield ClientView(Schema(node_view.database), node_view, self._loop)
+        finally:
+            self._open_views.discard(node_view)
+            self._view_error = node_view.end_error or self._view_error
+            self._loop.start(node_view.close())
+
+    def is_view_lost(self, error: QuiesceError) -> bool:
+        """Return whether a view has ended with this error."""
+        return error is self._view_error or any(error is view.end_error for view in self._open_views)
+
+    def write_records(
+        self,
+        writes: Sequence[RecordWrite],
+        statement_id: int,
+        *,
+        continues: bool = False,
+        expectations: Sequence[Operation] = (),
+    ) -> Sequence[tuple[RID, int]]:
+        """Apply all writes exactly once, or none."""
+        operations = [*build_operations(writes), *expectations]
+        written = self._send_change(
+            self._client.write(
+                self._name,
+                operations,
+                cluster_id=self._cluster_id,
+                database_id=self._database_id,
+                statement_id=statement_id,
+                statement_continues=continues,
+                timeout_s=self._options.check_remaining_s(),
+            )
+        )
+        return [(record.rid, record.version) for record in written]
+
+    def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:
+        """Apply all changes to the schema, or none."""
+        return self._send_change(
+            self._client.alter_schema(self._name, changes, timeout_s=self._options.check_remaining_s())
+        )
+
+    def _send_change(self, call: Coroutine[Any, Any, Result]) -> Result:
+        if isinstance(self._loop, StatementThread):
+            self._loop.has_sent_change = True
+        try:
+            result = self._loop.run(call)
+        except ClusterReplaced as error:
+            self._record_move(error)
+            raise
+        self._has_written = True
+        return result
+
+    def _record_move(self, error: ClusterReplaced) -> None:
+        if not self._has_written:
+            self._view_error = error
+        self._has_written = False
+        self._cluster_id = ""
+
+
+class ClientView(DatabaseView):
+    """One state of a database in the cluster."""
+
+    def __init__(self, schema: Schema, view: NodeView | SingleRead, loop: CoroutineRunner) -> None:
+        self.schema = schema
+        self._view = view
+        self._loop = loop
+
+    def scan(
+        self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
+    ) -> Iterator[Sequence[ScannedRecord]]:
+        """Yield records as described in DatabaseView.scan."""
+        request = records_pb2.ScanRequest(limit=limit, max_response_bytes=MESSAGE_BYTES)
+        if class_name is not None:
+            request.class_name = class_name
+        if cluster is not None:
+            request.cluster = cluster
+        for response in self._iterate_responses(lambda node: node.records.Scan, request):
+            yield response.records
+
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
+        """Return the records that exist, with one request to the node. Raises ReadTooLarge."""
+        # OrientDB uses `#-1:-1` for a link without a target.
+        ids = [rid.to_proto() for rid in rids if rid.cluster >= 0 and rid.position >= 0]
+        if not ids:
+            return []
+        request = records_pb2.GetRequest(ids=ids, max_response_bytes=MESSAGE_BYTES)
+        response = self._loop.run(self._view.call_unary(lambda node: node.records.Get, request))
+        return list(map(RawRecord.from_proto, response.records))
+
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
+        """Return records as described in DatabaseView.look_up."""
+        request = records_pb2.LookupRequest(
+            index_name=index,
+            keys=map(encode_key, keys),
+            # With a small limit, the node needs no thread.
+            limit=1 if self.schema.get_index(index).type.upper().startswith("UNIQUE") else MAX_LOOKUP_RECORDS,
+            max_response_bytes=MESSAGE_BYTES,
+        )
+        response = self._loop.run(self._view.call_unary(lambda node: node.records.Lookup, request))
+        if any(match.truncated for match in response.matches):
+            return None
+        records = (RawRecord.from_proto(record) for match in response.matches for record in match.records)
+        return list({record.rid: record for record in records}.values())
+
+    def read_ranges(
+        self, index: str, ranges: Sequence[KeyInterval], *, descending: bool = False, first_records: int = 0
+    ) -> Iterator[IndexPage]:
+        """Yield pages as described in DatabaseView.read_ranges."""
+        groups = _group_ranges(ranges)
+        limit = min(first_records, INDEX_PAGE_ENTRIES)
+        while groups:
+            request = records_pb2.ReadRangesRequest(
+                index_name=index,
+                ranges=groups.pop(-1 if descending else 0),
+                descending=descending,
+                entries_only=not first_records,
+                max_response_bytes=MESSAGE_BYTES,
+            )
+            has_more = True
+            while has_more:
+                request.limit, limit = limit, min(4 * limit, INDEX_PAGE_ENTRIES)
+                response = self._loop.run(self._view.call_unary(lambda node: node.records.ReadRanges, request))
+                request.after = response.continue_after
+                has_more = bool(request.after)
+                yield IndexPage(
+                    [(entry.key, RID.from_proto(entry.id)) for entry in response.entries],
+                    list(map(RawRecord.from_proto, response.records)),
+                    is_last=not has_more and not groups,
+                )
+
+    def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
+        """Yield entries as described in DatabaseView.scan_index."""
+        for response in self._iterate_responses(
+            lambda node: node.records.ScanIndex, records_pb2.ScanIndexRequest(index_name=index)
+        ):
+            yield [(entry.key, RID.from_proto(entry.id)) for entry in response.entries]
+
+    def _iterate_responses(
+        self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
+    ) -> Iterator[Response]:
+        responses = self._view.call_stream(select_method, request)
+
+        async def read_next_response() -> Response | None:
+            return await anext(responses, None)
+
+        try:
+            while (response := self._loop.run(read_next_response())) is not None:
+                yield response
+        finally:
+            self._loop.start(responses.aclose())
+
+
+def _group_ranges(ranges: Sequence[KeyInterval]) -> list[list[records_pb2.IndexRange]]:
+    """Split ranges into at least one group. Each fits into a request."""
+    groups: list[list[records_pb2.IndexRange]] = [[]]
+    size_bytes = 0
+    for begin, end in ranges:
+        if len(groups[-1]) == INDEX_RANGES or size_bytes > _RANGE_REQUEST_BYTES:
+            groups.append([])
+            size_bytes = 0
+        groups[-1].append(records_pb2.IndexRange(begin=begin, end=end))
+        size_bytes += len(begin) + len(end)
+    return groups
+
+
+class NodeView:
+    """One state of a database, which a node keeps open for this client. All reads see this state.
+
+    It ends if the node fails, stops, is drained by an operator, or gets no read for a minute. Then reads raise the
+    reason, and `end_error` has it. A backup does not end it. Neither does a move of the client to a new primary: the
+    reads name no cluster, because the random id of the view is exact enough.
+    """
+
+    @classmethod
+    async def open(
+        cls,
+        calls: CallDispatcher,
+        request: records_pb2.OpenViewRequest,
+        attempts: RetryState,
+        options: StatementOptions,
+    ) -> NodeView:
+        """Open the current state on any node that serves."""
+        open_stream = calls.stream_with_retries(lambda node: node.records.OpenView, request, attempts)
+        response = await anext(open_stream)
+        return cls(calls, attempts.cluster_id, attempts.address, open_stream, response, options)
+
+    def __init__(
+        self,
+        calls: CallDispatcher,
+        cluster_id: str,
+        address: str,
+        open_stream: AsyncGenerator[records_pb2.OpenViewResponse, None],
+        response: records_pb2.OpenViewResponse,
+        options: StatementOptions,
+    ) -> None:
+        self._options = options
+        self.cluster_id = cluster_id
+        self.database = response.database
+        self.definition_digest = response.definition_digest
+        self.end_error: QuiesceError | None = None
+        self._calls = calls
+        self._address = address
+        self._open_stream = open_stream
+        self._id = response.view
+
+    async def close(self) -> None:
+        """End the view."""
+        await self._open_stream.aclose()
+
+    async def call_unary(
+        self, select_method: Callable[[Connection], UnaryUnaryMultiCallable[Request, Response]], request: Request
+    ) -> Response:
+        """Send a request that reads this view."""
+        attempts = self._prepare_read(request)
+        while True:
+            timeout_s = attempts.check_remaining_s(time.monotonic())
+            try:
+                return await self._calls.connections.call_unary(
+                    self._address, select_method, request, _OPERATION, timeout_s, any_cluster=True
+                )
+            except ServerOverloaded as error:
+                attempts.last_error = error
+                await attempts.back_off()
+            except QuiesceError as error:
+                raise await self._handle_read_error(attempts, error) from None
+
+    async def call_stream(
+        self, select_method: Callable[[Connection], UnaryStreamMultiCallable[Request, Response]], request: Request
+    ) -> AsyncGenerator[Response, None]:
+        """Yield the answers to a request that reads this view."""
+        attempts = self._prepare_read(request)
+        timeout_s = attempts.timeout_s
+        responses = self._calls.connections.read_stream(
+            self._address,
+            select_method,
+            request,
+            _OPERATION,
+            first_timeout_s=timeout_s,
+            idle_timeout_s=timeout_s,
+            any_cluster=True,
+        )
+        try:
+            while (response := await self._options.run_before_deadline(lambda: anext(responses, None))) is not None:
+                yield response
+                attempts.started_s = time.monotonic()
+        except StatementTimeout:
+            raise
+        except QuiesceError as error:
+            raise await self._handle_read_error(attempts, error) from None
+        finally:
+            await responses.aclose()
+
+    def _prepare_read(self, request: Any) -> RetryState:
+        request.database = self.database.name
+        request.view = self._id
+        return self._calls.new_retry_state(_OPERATION, Idempotency.READ_ONLY, self._options.check_remaining_s())
+
+    async def _handle_read_error(self, attempts: RetryState, error: QuiesceError) -> QuiesceError:
+        """Return the error for the caller of a read. If the view has ended, it is the reason."""
+        # If the statement's own deadline has ended the read, the node is not at fault.
+        self._options.check_remaining_s()
+        view_ended = is_error(error, reasons.view_closed) or error.retryable or is_outcome_ambiguous(error)
+        try:
+            if is_error(error, reasons.view_closed):
+                # The call that keeps the view open has ended too, and has the reason.
+                await anext(self._open_stream, None)
+            self._calls.handle_failed_attempt(attempts, self._address, error, final=True)
+        except QuiesceError as reason:
+            error = reason
+        if view_ended:
+            self.end_error = error
+        return error

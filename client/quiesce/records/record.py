@@ -1,0 +1,240 @@
+"""Rows, records and results of statements as applications get them, and the undecoded form of a record."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import Any, Self, cast
+
+from quiesce.errors import InvalidRequest
+from quiesce.records.decoding import decode_document
+from quiesce.records.encoding import encode_document
+from quiesce.records.types import RID, Document, build_pydantic_hook
+from quiesce.v1 import records_pb2
+
+# The keys of a `Record` that the cluster assigns. They are not part of the body.
+_ASSIGNED_KEYS = ("@rid", "@version")
+# The `@type` of a blob in OrientDB's JSON.
+_BLOB_TYPE = "b"
+
+
+class RecordKind(IntEnum):
+    """The kind of a record's body."""
+
+    DOCUMENT = records_pb2.RECORD_KIND_DOCUMENT
+    BLOB = records_pb2.RECORD_KIND_BLOB
+
+
+@dataclass(frozen=True, slots=True)
+class RawRecord(Mapping[str, Any]):
+    """A record as it is stored. Its body is decoded only when a field is read.
+
+    The servers and the SQL engine use it in their loops. Applications get a `Record`.
+    """
+
+    rid: RID
+    version: int
+    kind: RecordKind
+    body: bytes
+    # The decoded fields, after the first use of one.
+    _fields: Document | None = field(default=None, init=False, repr=False, compare=False)
+
+    @classmethod
+    def from_proto(cls, message: records_pb2.Record | RawRecord) -> RawRecord:
+        """Convert from the protocol message."""
+        return cls(RID(message.cluster, message.position), message.version, RecordKind(message.kind), message.body)
+
+    @property
+    def cluster(self) -> int:
+        """The id of the record cluster, as in the protocol message."""
+        return self.rid.cluster
+
+    @property
+    def position(self) -> int:
+        """The position in the record cluster, as in the protocol message."""
+        return self.rid.position
+
+    def document(self) -> Document:
+        """Return a copy of the fields.
+
+        Raises:
+            InvalidRequest: the record is a blob; its bytes are `body`.
+            InvalidDocument: the body is damaged.
+        """
+        _check_has_fields(self)
+        return decode_document(self.body, where=str(self.rid))
+
+    def decode(self) -> Record:
+        """Return the form for applications. Raises InvalidDocument."""
+        return Record.from_body(self.rid, self.version, self.kind, self.body)
+
+    def __getitem__(self, name: str) -> Any:
+        return self._get_cached_fields()[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._get_cached_fields())
+
+    def __len__(self) -> int:
+        return len(self._get_cached_fields())
+
+    def __bool__(self) -> bool:
+        # Otherwise a record without fields would count as "no record" in conditions.
+        return True
+
+    def _get_cached_fields(self) -> Document:
+        if self._fields is None:
+            object.__setattr__(self, "_fields", self.document())
+        return cast("Document", self._fields)
+
+
+class Row(dict[str, Any]):
+    """A row of a query: a `dict` of its columns. A row that is a whole record is a `Record`.
+
+    Example:
+        >>> [row] = shop.query("SELECT name, born FROM Person WHERE born < 1900")
+        >>> row
+        {'name': 'Ada', 'born': 1815}
+    """
+
+    __slots__ = ()
+    __get_pydantic_core_schema__ = build_pydantic_hook(dict[str, Any])
+
+    @property
+    def rid(self) -> RID | None:
+        """The column `@rid`, or None if the row has no such column."""
+        return self.get("@rid")
+
+    @property
+    def version(self) -> int | None:
+        """The column `@version`, or None if the row has no such column."""
+        return self.get("@version")
+
+    @property
+    def class_name(self) -> str | None:
+        """The value of `@class`, or None if there is none."""
+        return self.get("@class")
+
+
+class Record(Row):
+    """A record: a `dict` with the keys `@rid`, `@version` and `@class`, followed by its fields.
+
+    Changing the dict does not change the database; pass it to `update` for that. As the value of a field or of an SQL
+    parameter, a record stands for a link to it. A blob has `"@type": "b"`, and its bytes under the key `value`.
+
+    Example:
+        >>> ada["name"], ada.class_name, ada.version
+        ('Ada', 'Person', 1)
+        >>> [selected] = shop.query("SELECT FROM Person WHERE name = 'Ada'")
+        >>> selected == shop.get([ada["@rid"]])[ada.rid]
+        True
+    """
+
+    # The body that a node has sent. SQL does not keep it.
+    _body: bytes | None = None
+
+    @classmethod
+    def from_fields(cls, rid: RID, version: int, kind: RecordKind, fields: Mapping[str, Any]) -> Self:
+        """Build a record from decoded fields."""
+        record = cls({"@rid": rid, "@version": version})
+        if kind is RecordKind.BLOB:
+            record["@type"] = _BLOB_TYPE
+        record.update(fields)
+        return record
+
+    @classmethod
+    def from_body(cls, rid: RID, version: int, kind: RecordKind, body: bytes) -> Self:
+        """Decode a stored record. Raises InvalidDocument."""
+        fields = {"value": body} if kind is RecordKind.BLOB else decode_document(body, where=rid)
+        record = cls.from_fields(rid, version, kind, fields)
+        record._body = body  # noqa: SLF001  its own class
+        return record
+
+    @classmethod
+    def from_proto(cls, message: records_pb2.Record) -> Self:
+        """Convert from the protocol message. Raises InvalidDocument."""
+        return cls.from_body(RID.from_proto(message), message.version, RecordKind(message.kind), message.body)
+
+    @property
+    def rid(self) -> RID:
+        """The id of the record."""
+        return cast("RID", self["@rid"])
+
+    @property
+    def version(self) -> int:
+        """The version that was read. Each update increases it."""
+        return cast("int", self["@version"])
+
+    @property
+    def kind(self) -> RecordKind:
+        """Whether the record is a document or a blob."""
+        return RecordKind.BLOB if self.get("@type") == _BLOB_TYPE else RecordKind.DOCUMENT
+
+    @property
+    def body(self) -> bytes:
+        """The content of a blob, or a document in OrientDB's typed JSON: as stored, unless it was read with SQL."""
+        if self.kind is RecordKind.BLOB:
+            return cast("bytes", self["value"])
+        return self._body or encode_document(remove_assigned_keys(self), where=self.rid)
+
+    def document(self) -> Document:
+        """Return the content of the record, for example to embed it in another record.
+
+        Returns:
+            A deep copy of the fields and `@class`, without `@rid` and `@version`.
+
+        Raises:
+            InvalidRequest: the record is a blob; its bytes are `body`.
+
+        Example:
+            >>> ada.document()
+            {'@class': 'Person', 'name': 'Ada', 'born': 1815}
+        """
+        _check_has_fields(self)
+        return Document(_copy_value(remove_assigned_keys(self)))
+
+
+@dataclass(frozen=True, slots=True)
+class CommandResult:
+    """The result of a statement that changes something, or of a script.
+
+    Attributes:
+        count: the number of records that were created, changed or deleted.
+        records: the new records.
+        rows: the rows of RETURN. For a script, the rows of its last statement.
+        schema_changed: whether the schema was changed.
+        batches: the number of writes. If it is above 1, other clients and snapshots may have seen a part of them.
+        statement_ids: the ids with which the changes can be undone. A script has one for each statement or transaction.
+
+    Example:
+        >>> result = shop.command("INSERT INTO Person SET name = 'Alan'")
+        >>> result.count, result.records[0]["name"]
+        (1, 'Alan')
+    """
+
+    count: int
+    records: list[Record]
+    rows: list[Row]
+    schema_changed: bool
+    batches: int
+    statement_ids: list[int]
+
+
+def remove_assigned_keys(document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a copy without `@rid` and `@version`, so that a record that was read can be written again."""
+    fields = dict(document)
+    for key in _ASSIGNED_KEYS:
+        fields.pop(key, None)
+    return fields
+
+
+def _check_has_fields(record: Record | RawRecord) -> None:
+    if record.kind is RecordKind.BLOB:
+        raise InvalidRequest(detail=f"record {record.rid} is a blob and has no fields; its content is `record.body`")
+
+
+def _copy_value(value: Any) -> Any:
+    # `copy.deepcopy` is much slower, and needs more stack than deeply nested documents leave.
+    if isinstance(value, dict):
+        return type(value)(zip(value, map(_copy_value, value.values()), strict=True))
+    return type(value)(map(_copy_value, value)) if isinstance(value, list | set) else value

@@ -1,0 +1,162 @@
+"""Runs a parsed statement: `run_query` yields the rows of a SELECT, `run_command` runs every statement that changes."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TypeAlias
+
+from quiesce.errors import InvalidRequest, QuiesceError
+from quiesce.sql.database_access import DatabaseAccess
+from quiesce.sql.expressions.aggregates import AGGREGATE_NAMES
+from quiesce.sql.expressions.functions import get_builtin_function
+from quiesce.sql.expressions.graph import GRAPH_FUNCTIONS
+from quiesce.sql.reads.queries import QueryExecutor
+from quiesce.sql.rows import SqlRow
+from quiesce.sql.schema_statements import SchemaStatement, plan_schema_changes
+from quiesce.sql.syntax import (
+    CreateEdge,
+    CreateVertex,
+    Delete,
+    DeleteEdgesBetween,
+    FunctionCall,
+    Insert,
+    MethodCall,
+    RecordStatement,
+    Select,
+    Truncate,
+    Update,
+)
+from quiesce.sql.variables import walk_syntax_tree
+from quiesce.sql.writes.changes import StatementProgress, WriteExecutor
+from quiesce.unicode import to_lower_case
+from quiesce.v1.databases_pb2 import Database
+
+WriteStatement: TypeAlias = RecordStatement | SchemaStatement
+# Number of attempts if nodes fail before the statement has delivered a row or changed a record.
+MAX_ATTEMPTS = 3
+
+
+@dataclass(frozen=True, slots=True)
+class StatementResult:
+    """The result of a statement that changes something, or of a script."""
+
+    # The number of records that were created, changed or deleted.
+    count: int = 0
+    # The new records.
+    records: Sequence[SqlRow] = ()
+    # The new definition of the database, if the statement has changed the schema.
+    database: Database | None = None
+    # The number of writes of records. If it is above 1, other clients and snapshots may have seen a part of them.
+    batches: int = 0
+    # The rows of RETURN. For a script, the rows of its last statement.
+    rows: Sequence[SqlRow] = ()
+    # The id under which the change log has the written records. A script has one for each statement or transaction.
+    statement_ids: Sequence[int] = field(default=(), compare=False)
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether records or the schema were written."""
+        return self.batches > 0 or self.database is not None
+
+
+def check_calls(statement: object) -> None:
+    """Check the calls of a statement before it runs. Otherwise it would depend on the records whether they fail.
+
+    Raises:
+        StatementNotSupported, UnfitValue: a function or method is unknown, or does not take its arguments.
+    """
+    nodes = list(walk_syntax_tree(statement))
+    # The planner checks the aggregates and `expand` of a query.
+    query_functions = (*AGGREGATE_NAMES, "expand") if any(isinstance(node, Select) for node in nodes) else ()
+    for call in nodes:
+        if isinstance(call, FunctionCall | MethodCall):
+            name, is_method = to_lower_case(call.name), isinstance(call, MethodCall)
+            if name not in GRAPH_FUNCTIONS and (is_method or name not in query_functions):
+                get_builtin_function(call.name, len(call.arguments), is_method=is_method)
+
+
+def run_query(database: DatabaseAccess, select: object) -> Generator[SqlRow]:
+    """Yield the rows of a SELECT. All of them, with everything that they are computed from, belong to one state.
+
+    Raises:
+        InvalidRequest: it is another statement.
+        UnknownClass, UnfitValue, StatementTooLarge, ...: the query cannot be answered.
+        OutOfService, NoAnswer, ScanStalled: the view ended after the first row.
+    """
+    if not isinstance(select, Select):
+        raise InvalidRequest(detail="`query` takes a SELECT; use `command` for statements that change something")
+    return _run_select_with_retries(database, select)
+
+
+def _run_select_with_retries(database: DatabaseAccess, select: Select) -> Generator[SqlRow]:
+    for retries_left in reversed(range(MAX_ATTEMPTS)):
+        delivered = False
+        try:
+            with database.open_view() as view:
+                for row in QueryExecutor(view).execute_select(select):
+                    delivered = True
+                    yield row
+            return
+        except QuiesceError as error:
+            if delivered or not retries_left or not database.is_view_lost(error):
+                raise
+
+
+def run_command(database: DatabaseAccess, statement: object) -> StatementResult:
+    """Run a statement that changes records or the schema.
+
+    Raises:
+        InvalidRequest: the statement changes nothing.
+        PartlyApplied: it failed after it had changed some records.
+        QuiesceError: it failed, and nothing was changed.
+    """
+    if not isinstance(statement, WriteStatement):
+        raise InvalidRequest(detail="`command` takes a statement that changes records or the schema; use `query`")
+    for retries_left in reversed(range(MAX_ATTEMPTS)):
+        try:
+            with StatementProgress() as progress:
+                result = execute_write_statement(database, statement, progress)
+            statement_ids = (progress.statement_id,) if progress.batches else ()
+            return replace(result, batches=progress.batches, statement_ids=statement_ids)
+        except QuiesceError as error:
+            if not retries_left or not database.is_view_lost(error):
+                raise
+    raise AssertionError
+
+
+def execute_write_statement(
+    database: DatabaseAccess, statement: WriteStatement, progress: StatementProgress
+) -> StatementResult:
+    """Run a statement once, and count its writes in `progress`."""
+    check_calls(statement)
+    if isinstance(statement, SchemaStatement):
+        with database.open_view() as view:
+            changes = plan_schema_changes(statement, view.schema)
+        return StatementResult(database=database.alter_schema(changes) if changes else None)
+    executor = WriteExecutor(database, progress)
+    return replace(_change_records(executor, statement), rows=executor.compute_returned_rows() or ())
+
+
+def _change_records(executor: WriteExecutor, statement: RecordStatement) -> StatementResult:
+    match statement:
+        case Insert():
+            return _build_creation_result(executor.insert(statement))
+        case CreateVertex():
+            return _build_creation_result(executor.create_vertex(statement))
+        case CreateEdge():
+            return _build_creation_result(executor.create_edge(statement))
+        case Update(upsert=True):
+            return StatementResult(*executor.upsert(statement))
+        case Update():
+            return StatementResult(executor.update(statement))
+        case Delete():
+            return StatementResult(executor.delete(statement))
+        case DeleteEdgesBetween():
+            return StatementResult(executor.delete_edges_between(statement))
+        case Truncate():
+            return StatementResult(executor.truncate(statement))
+
+
+def _build_creation_result(records: Sequence[SqlRow]) -> StatementResult:
+    return StatementResult(len(records), records)

@@ -1,0 +1,179 @@
+"""SQL on a database at a recovery point: queries without indexes, and no changes.
+
+`query_point_database` runs one query. `PointScriptSession` runs several statements with variables, as the console does.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Container, Generator, Iterable, Iterator, Sequence
+from typing import Any, NoReturn
+
+from quiesce import reasons
+from quiesce.errors import QuiesceError
+from quiesce.indexing import KeyInterval
+from quiesce.records import RID, RawRecord
+from quiesce.records.point_database import PageSummary, PointDatabase
+from quiesce.records.schema import Schema
+from quiesce.sql.database_access import DatabaseView
+from quiesce.sql.execution import StatementResult, WriteStatement, run_query
+from quiesce.sql.parsing.parser import parse_statement
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.rows import SqlRow
+from quiesce.sql.scripts import ScriptSession, ScriptStep
+from quiesce.sql.variables import walk_syntax_tree
+from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, Database, SchemaChange
+from quiesce.v1.records_pb2 import Operation
+
+
+def query_point_database(database: PointDatabase, statement: object) -> Generator[SqlRow]:
+    """Yield the rows of a SELECT, given as text or syntax tree. A restored cluster would return the same rows.
+
+    Raises:
+        SnapshotReadOnly: the statement changes something.
+        IndexNotInSnapshot: the target is an index.
+        DatabaseImporting: the database was being imported at the recovery point.
+        InvalidStatement, UnknownClass, StatementTooLarge, ...: as for a query on a cluster.
+    """
+    parsed = parse_statement(statement) if isinstance(statement, str) else statement
+    check_read_only(parsed, database.definition.name)
+    return run_query(PointView(database), parsed)
+
+
+def check_read_only(statement: object, database_name: str) -> None:
+    """Raise SnapshotReadOnly if a statement is a change, even one that would find no record."""
+    if any(isinstance(node, WriteStatement) for node in walk_syntax_tree(statement)):
+        raise reasons.snapshot_read_only(database=database_name)
+
+
+def build_visible_definition(database: PointDatabase) -> Database:
+    """Return the definition as clients saw it: without the record clusters that a merge was filling.
+
+    Raises:
+        DatabaseImporting: the whole database was being imported.
+    """
+    stored = database.definition
+    if stored.state == DATABASE_STATE_IMPORTING:
+        raise reasons.database_importing(database=stored.name)
+    visible = Database()
+    visible.CopyFrom(stored)
+    visible.ClearField("allocation")
+    del visible.clusters[:]
+    visible.clusters.extend(cluster for cluster in stored.clusters if not cluster.importing)
+    return visible
+
+
+class PointScriptSession(ScriptSession):
+    """A script session on a database at a recovery point."""
+
+    def __init__(self, database: PointDatabase) -> None:
+        super().__init__(PointView(database))
+        self._database_name = database.definition.name
+
+    def execute(self, step: ScriptStep) -> StatementResult:
+        """Run a statement. Raises SnapshotReadOnly for a change, also inside a transaction."""
+        check_read_only(step, self._database_name)
+        return super().execute(step)
+
+
+class PointView(DatabaseView):
+    """A database at a recovery point. It has only one state, so it is also its own `DatabaseAccess`.
+
+    `on_read` gets the number of records that a read has delivered, and its total. So a long query without matches does
+    not look like a stall. The constructor raises the error of `build_visible_definition`.
+    """
+
+    def __init__(self, database: PointDatabase, on_read: Callable[[int, int], None] = lambda *_: None) -> None:
+        self._on_read = on_read
+        self._database = database
+        self.schema = Schema(build_visible_definition(database), has_index_entries=False)
+
+    def list_pages(self) -> list[PageSummary]:
+        """Return the pages that have visible records, in the order of their record ids."""
+        return [page for page in self._database.list_pages() if page.cluster in self.schema.clusters]
+
+    def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[RawRecord]]:
+        """Yield the records of pages. `PointDatabase.read_pages` has the details."""
+        pages = list(pages)
+        done, total = 0, sum(page.records for page in pages)
+        for batch in self._database.read_pages(pages):
+            done += len(batch)
+            self._on_read(done, total)
+            yield list(map(RawRecord.from_proto, batch))
+
+    # --- DatabaseView
+
+    def scan_clusters(self, cluster_ids: Container[int]) -> Iterator[list[RawRecord]]:
+        """Yield the records of some record clusters. It reads ahead from one into the next."""
+        return self.read_pages(page for page in self.list_pages() if page.cluster in cluster_ids)
+
+    def scan(
+        self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
+    ) -> Iterator[list[RawRecord]]:
+        """Yield records as described in DatabaseView.scan. With a limit, only the pages that it needs are read."""
+        cluster_ids = set(self.schema.clusters)
+        if class_name is not None:
+            cluster_ids = set(self.schema.list_cluster_ids(class_name))
+        elif cluster is not None:
+            cluster_ids = cluster_ids & {cluster}
+        pages = _limit_pages((page for page in self._database.list_pages() if page.cluster in cluster_ids), limit)
+        count = 0
+        for batch in self.read_pages(pages):
+            yield batch[: limit - count] if limit else batch
+            count += len(batch)
+            if limit and count >= limit:
+                return
+
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
+        """Return the records that exist at the recovery point, with one read."""
+        self._on_read(0, 0)
+        ids = [rid for rid in rids if rid.cluster in self.schema.clusters]
+        return list(map(RawRecord.from_proto, self._database.get_records([rid.parts for rid in ids]))) if ids else []
+
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> NoReturn:  # noqa: ARG002
+        """Raise IndexNotInSnapshot. The planner never chooses an index here."""
+        self.scan_index(index)
+
+    def read_ranges(self, index: str, ranges: Sequence[KeyInterval], **_: int) -> NoReturn:  # noqa: ARG002
+        """Raise IndexNotInSnapshot. The planner never chooses an index here."""
+        self.scan_index(index)
+
+    def scan_index(self, index: str) -> NoReturn:
+        """Raise IndexNotInSnapshot."""
+        raise reasons.index_not_in_snapshot(index=index)
+
+    # --- DatabaseAccess
+
+    def open_view(self) -> contextlib.nullcontext[PointView]:
+        """Provide the only state."""
+        return contextlib.nullcontext(self)
+
+    def write_records(
+        self,
+        writes: Sequence[RecordWrite],  # noqa: ARG002
+        statement_id: int,  # noqa: ARG002
+        *,
+        continues: bool = False,  # noqa: ARG002
+        expectations: Sequence[Operation] = (),  # noqa: ARG002
+    ) -> NoReturn:
+        """Raise SnapshotReadOnly."""
+        raise reasons.snapshot_read_only(database=self.schema.name)
+
+    def alter_schema(self, changes: Sequence[SchemaChange]) -> NoReturn:  # noqa: ARG002
+        """Raise SnapshotReadOnly."""
+        raise reasons.snapshot_read_only(database=self.schema.name)
+
+    def is_view_lost(self, error: QuiesceError) -> bool:  # noqa: ARG002
+        """Return False, because the state never ends."""
+        return False
+
+
+def _limit_pages(pages: Iterable[PageSummary], limit: int) -> list[PageSummary]:
+    """Return the first pages that have `limit` records together. 0: all pages."""
+    selected, count = [], 0
+    for page in pages:
+        if limit and count >= limit:
+            break
+        selected.append(page)
+        count += page.records
+    return selected

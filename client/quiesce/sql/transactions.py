@@ -1,0 +1,377 @@
+"""A transaction: it reads one view and its own changes, and commits the changes as one write with version checks.
+
+The level is snapshot isolation. Until the commit, the changes exist only in this process. See
+docs/decisions/0110-transactions.md.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from bisect import bisect_right
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any, TypeAlias
+
+from quiesce import indexing, reasons
+from quiesce.errors import BatchTooLarge, NotApplied, QuiesceError, StatementNotSupported
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS
+from quiesce.records import RID, RawRecord, encode_key
+from quiesce.records.schema import Schema
+from quiesce.records.temporary_ids import NO_TARGET, replace_temporary_ids
+from quiesce.sql.database_access import UNORDERED_KEY, DatabaseAccess, DatabaseView, IndexPage, ScannedRecord
+from quiesce.sql.record_writes import RecordWrite
+from quiesce.sql.rows import ComputedRow, RecordRow
+from quiesce.sql.writes.staging import ANY_KEY, StagedRecord, WriteStager, decode_exact_json
+from quiesce.v1.databases_pb2 import Database, IndexDefinition, SchemaChange
+from quiesce.v1.records_pb2 import Operation
+
+
+class _StagedIndex:
+    """The ids of the staged records by their keys in one index."""
+
+    def __init__(self, plan: indexing.IndexPlan, cluster_ids: Iterable[int]) -> None:
+        self.plan = plan
+        self.cluster_ids = frozenset(cluster_ids)
+        self.rids_by_key: dict[bytes, set[RID]] = {}
+
+    def replace_record(self, rid: RID, old: StagedRecord | None, new: StagedRecord) -> None:
+        if rid.cluster not in self.cluster_ids:
+            return
+        for key in old.compute_index_keys(self.plan) if old else ():
+            self.rids_by_key[key].remove(rid)
+            if not self.rids_by_key[key]:
+                del self.rids_by_key[key]
+        for key in new.compute_index_keys(self.plan):
+            self.rids_by_key.setdefault(key, set()).add(rid)
+
+
+# The earlier state of each record that was staged after some moment. None: it was not staged then.
+_UndoLog: TypeAlias = dict[RID, StagedRecord | None]
+
+
+class _StagedChanges:
+    """All changes of a transaction. A write or a lookup visits only the records that it concerns.
+
+    They change in place. A view or a savepoint keeps an earlier state in an undo log.
+    """
+
+    def __init__(self, schema: Schema) -> None:
+        # It counts the new records, and not the deleted ones.
+        self.schema = schema
+        self.size_bytes = 0
+        # The records that the commit sends.
+        self.written_count = 0
+        self.records: dict[RID, StagedRecord] = {}
+        self.rids_by_cluster: defaultdict[int, set[RID]] = defaultdict(set)
+        # Only the indexes that a statement has used, by their names.
+        self._indexes: dict[str, _StagedIndex] = {}
+        self._undo_logs: dict[object, _UndoLog] = {}
+
+    def put(self, rid: RID, staged: StagedRecord) -> None:
+        old = self.records.get(rid)
+        for undo_log in self._undo_logs.values():
+            undo_log.setdefault(rid, old)
+        self.records[rid] = staged
+        self.rids_by_cluster[rid.cluster].add(rid)
+        for index in self._indexes.values():
+            index.replace_record(rid, old, staged)
+
+    def get_or_build_index(self, definition: IndexDefinition) -> _StagedIndex:
+        if definition.name not in self._indexes:
+            index = _StagedIndex(
+                indexing.plan_index(0, definition), self.schema.list_cluster_ids(definition.class_name)
+            )
+            for rid, staged in self.records.items():
+                index.replace_record(rid, None, staged)
+            self._indexes[definition.name] = index
+        return self._indexes[definition.name]
+
+    @contextlib.contextmanager
+    def open_undo_log(self) -> Iterator[_UndoLog]:
+        handle = object()
+        try:
+            yield self._undo_logs.setdefault(handle, {})
+        finally:
+            del self._undo_logs[handle]
+
+    @contextlib.contextmanager
+    def savepoint(self) -> Iterator[None]:
+        totals = (self.schema, self.size_bytes, self.written_count)
+        with self.open_undo_log() as undo_log:
+            try:
+                yield
+            except BaseException:
+                self.schema, self.size_bytes, self.written_count = totals
+                for rid, old in undo_log.items():
+                    if old is None:
+                        self.records.pop(rid, None)
+                        self.rids_by_cluster[rid.cluster].discard(rid)
+                    else:
+                        self.records[rid] = old
+                if undo_log:
+                    # Ctrl-C may have interrupted the change of an index. The next lookup builds it again.
+                    self._indexes.clear()
+                raise
+
+
+class StagedTransaction:
+    """An open transaction. Statements use it in place of the database (`DatabaseAccess`). The caller must close it."""
+
+    def __init__(self, database: DatabaseAccess) -> None:
+        self._database = database
+        self._cleanup = contextlib.ExitStack()
+        self._view = self._cleanup.enter_context(database.open_view())
+        self._changes = _StagedChanges(self._view.schema)
+        self.expectations: list[Operation] = []
+        # The id of each new record by its temporary id, after the commit.
+        self.final_ids: dict[RID, RID] = {}
+        self._final_ids_by_text: dict[str, RID] = {}
+        # The version of each record that the commit has sent. None before the commit.
+        self._final_versions: dict[RID, int] | None = None
+
+    def close(self) -> None:
+        """End the view. Changes that were not committed are lost."""
+        self._cleanup.close()
+
+    def savepoint(self) -> contextlib.AbstractContextManager[None]:
+        """Discard the changes of the block if it fails."""
+        return self._changes.savepoint()
+
+    def check_view_open(self) -> None:
+        """Raise the error with which the view has ended, if it has."""
+        list(self._view.get([RID(0, 0)]))
+
+    # --- DatabaseAccess
+
+    @contextlib.contextmanager
+    def open_view(self) -> Iterator[DatabaseView]:
+        """Provide the view of the transaction, with its changes so far."""
+        with contextlib.ExitStack() as cleanup:
+            yield _OverlayView(self._view, self._changes, cleanup)
+
+    def write_records(
+        self,
+        writes: Sequence[RecordWrite],
+        statement_id: int,  # noqa: ARG002
+        *,
+        continues: bool = False,  # noqa: ARG002
+        expectations: Sequence[Operation] = (),
+    ) -> list[tuple[RID, int]]:
+        """Stage writes until the commit. The records keep their ids and versions.
+
+        Raises:
+            BatchTooLarge: the changes of the transaction would not fit into one write.
+            UnknownRecord, InvalidEdge, EdgeFieldChanged, VertexHasEdges: the writes would break the graph.
+        """
+        changes = self._changes
+        count_changes: Counter[int] = Counter()
+        with changes.savepoint():
+            for rid, staged in WriteStager(self._view, changes.records).stage_writes(writes).items():
+                previous = changes.records.get(rid)
+                changes.size_bytes += len(staged.base.body) - (len(previous.base.body) if previous else 0)
+                changes.written_count += staged.is_written - bool(previous and previous.is_written)
+                count_changes[rid.cluster] += -1 if staged.deleted else previous is None and rid.position < 0
+                changes.put(rid, staged)
+            if (count := changes.written_count + len(self.expectations) + len(expectations)) > BATCH_OPERATIONS:
+                raise BatchTooLarge(size=count, limit=BATCH_OPERATIONS, unit="records in one transaction")
+            if changes.size_bytes > BATCH_BYTES:
+                raise BatchTooLarge(size=changes.size_bytes, limit=BATCH_BYTES, unit="bytes in one transaction")
+            changes.schema = changes.schema.adjust_record_counts(count_changes)
+        self.expectations += expectations
+        return [(write.rid, write.version) for write in writes]
+
+    def alter_schema(self, changes: Sequence[SchemaChange]) -> Database:  # noqa: ARG002
+        """Refuse the changes."""
+        raise build_schema_statement_error()
+
+    def is_view_lost(self, error: QuiesceError) -> bool:
+        """Return whether the view of the transaction has ended with this error."""
+        return self._database.is_view_lost(error)
+
+    # --- the commit
+
+    def commit(self, statement_id: int) -> bool:
+        """Write all changes, and return whether there were any.
+
+        Raises:
+            StaleVersion, UnknownRecord: another client has changed or deleted one of the changed records.
+            DatabaseReplaced, DuplicateKey, ConstraintViolated, ...: nothing was changed.
+            OutcomeUnknown: all changes may have been applied, or none.
+        """
+        records = self._changes.records
+        # Records that were created and deleted again never get an id.
+        final_ids = {rid: NO_TARGET for rid, staged in records.items() if staged.deleted and rid.position < 0}
+        discarded_ids = {str(rid): NO_TARGET for rid in final_ids}
+        writes = []
+        for rid, staged in records.items():
+            if staged.unlinked and rid.position >= 0:
+                writes.append(RecordWrite.unlink(rid, staged.unlinked))
+            if staged.is_written and rid not in final_ids:
+                body = None if staged.deleted else replace_temporary_ids(staged.base.body, discarded_ids)
+                writes.append(RecordWrite(rid, staged.base.version, body, unsafe=staged.unsafe))
+        results: Sequence[tuple[RID, int]] = ()
+        if writes or self.expectations:
+            results = self._database.write_records(writes, statement_id, expectations=self.expectations)[: len(writes)]
+        written = {write.rid: result for write, result in zip(writes, results, strict=True)}
+        self.final_ids = final_ids | {rid: final_id for rid, (final_id, _) in written.items() if rid.position < 0}
+        self._final_ids_by_text = {str(rid): final_id for rid, final_id in self.final_ids.items()}
+        self._final_versions = {rid: version for rid, (_, version) in written.items()}
+        return bool(writes)
+
+    def _build_current_record(self, staged: StagedRecord) -> RawRecord:
+        record = staged.record
+        if self._final_versions is None:
+            return record
+        # If other clients have changed links too, the real version is higher. A write that expects this one then fails,
+        # as it must, because this body lacks their links.
+        version_after_links = record.version + (record is not staged.base)
+        return RawRecord(
+            self.final_ids.get(record.rid, record.rid),
+            self._final_versions.get(record.rid, version_after_links),
+            record.kind,
+            replace_temporary_ids(record.body, self._final_ids_by_text),
+        )
+
+    def refresh_value(self, value: Any) -> Any:
+        """Return a value with the changes of this transaction, and after the commit with the final ids.
+
+        The argument does not change, because ROLLBACK and RETRY need it. The row of a deleted record keeps its fields.
+        """
+        if isinstance(value, RecordRow):
+            staged = self._changes.records.get(value.rid)
+            if staged is None or staged.deleted:
+                return value
+            return RecordRow.from_record(self._build_current_record(staged), self._changes.schema.time_zone)
+        if isinstance(value, ComputedRow):
+            return replace(value, columns=self.refresh_value(value.columns))
+        if isinstance(value, RID):
+            return self.final_ids.get(value, value)
+        if isinstance(value, dict):
+            return type(value)((key, self.refresh_value(item)) for key, item in value.items())
+        return type(value)(map(self.refresh_value, value)) if isinstance(value, list | set) else value
+
+
+def build_schema_statement_error() -> NotApplied:
+    """Return the error for a statement on the schema inside a transaction."""
+    return reasons.invalid_transaction(
+        detail="a transaction cannot change the schema. Run such statements before the transaction"
+    )
+
+
+class _OverlayView(DatabaseView):
+    """A view with the changes that a transaction had when it was opened (`DatabaseView`). `cleanup` ends it."""
+
+    def __init__(self, view: DatabaseView, changes: _StagedChanges, cleanup: contextlib.ExitStack) -> None:
+        self.schema = changes.schema
+        self._view = view
+        self._changes = changes
+        self._undo_log = cleanup.enter_context(changes.open_undo_log())
+        self._cleanup = cleanup
+
+    def _get_staged(self, rid: RID) -> StagedRecord | None:
+        return self._undo_log.get(rid, self._changes.records.get(rid))
+
+    def _list_staged(self, cluster_ids: Iterable[int]) -> list[StagedRecord]:
+        rids = (rid for cluster_id in cluster_ids for rid in self._changes.rids_by_cluster[cluster_id])
+        return list(filter(None, map(self._get_staged, rids)))
+
+    def scan(
+        self, *, class_name: str | None = None, cluster: int | None = None, limit: int = 0
+    ) -> Iterator[Sequence[ScannedRecord]]:
+        if class_name is not None:
+            staged_records = self._list_staged(self.schema.list_cluster_ids(class_name))
+        else:
+            staged_records = self._list_staged(() if cluster is None else [cluster])
+        new_records = [
+            staged.record for staged in staged_records if not staged.deleted and staged.base.rid.position < 0
+        ]
+        # Temporary ids ascend, so this is the order of creation.
+        new_records.sort(key=lambda record: record.rid.position)
+        deleted_count = sum(staged.deleted for staged in staged_records)
+        batches = self._view.scan(class_name=class_name, cluster=cluster, limit=limit and limit + deleted_count)
+        overlaid = self._overlay_batches(batches, new_records, has_changes=bool(staged_records))
+        # The view runs one scan at a time, so a scan that a failed statement has left would block the next statement.
+        return self._cleanup.enter_context(contextlib.closing(overlaid))
+
+    def _overlay_batches(
+        self, batches: Iterator[Sequence[ScannedRecord]], new_records: list[RawRecord], *, has_changes: bool
+    ) -> Generator[Sequence[ScannedRecord]]:
+        try:
+            for batch in batches:
+                yield self._overlay_records(list(map(RawRecord.from_proto, batch))) if has_changes else batch
+        finally:
+            if isinstance(batches, Generator):
+                batches.close()
+        if new_records:
+            yield new_records
+
+    def _overlay_records(self, records: list[RawRecord]) -> list[RawRecord]:
+        staged_records = ((record, self._get_staged(record.rid)) for record in records)
+        return [
+            staged.record if staged else record for record, staged in staged_records if not (staged and staged.deleted)
+        ]
+
+    def fetch_batch(self, rids: Sequence[RID]) -> list[RawRecord]:
+        stored = self._view.fetch_batch([rid for rid in rids if not self._get_staged(rid)])
+        return [*stored, *(staged.record for rid in rids if (staged := self._get_staged(rid)) and not staged.deleted)]
+
+    def look_up(self, index: str, keys: Sequence[Sequence[Any]]) -> list[RawRecord] | None:
+        staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
+        plan = staged_index.plan
+        try:
+            entries = {
+                plan.prefix + indexing.encode_key(plan.fields, decode_exact_json(encode_key(key))) for key in keys
+            }
+        except indexing.InvalidKeyValue:
+            # For example, the key is a temporary id.
+            return None
+        stored = self._view.look_up(index, keys)
+        if stored is None:
+            return None
+        entries.add(ANY_KEY)
+        # The records of the undo log may have had a key when the view was opened.
+        candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
+        candidates.update(rid for entry in entries for rid in staged_index.rids_by_key.get(entry, ()))
+        changed = [
+            staged.record
+            for staged in map(self._get_staged, candidates)
+            if staged and not entries.isdisjoint(staged.compute_index_keys(plan))
+        ]
+        return [*(record for record in stored if not self._get_staged(record.rid)), *changed]
+
+    def read_ranges(
+        self, index: str, ranges: Sequence[indexing.KeyInterval], *, descending: bool = False, first_records: int = 0
+    ) -> Iterator[IndexPage]:
+        staged_index = self._changes.get_or_build_index(self.schema.get_index(index))
+        plan = staged_index.plan
+        bounds = [plan.prefix + bound for key_range in ranges for bound in key_range]
+
+        def is_in_ranges(key: bytes) -> bool:
+            return key == ANY_KEY or bisect_right(bounds, key) % 2 == 1
+
+        candidates = {rid for rid in self._undo_log if rid.cluster in staged_index.cluster_ids}
+        candidates.update(rid for key, rids in staged_index.rids_by_key.items() if is_in_ranges(key) for rid in rids)
+        changed = [
+            staged.record
+            for staged in map(self._get_staged, candidates)
+            if staged and any(map(is_in_ranges, staged.compute_index_keys(plan)))
+        ]
+        for page in self._view.read_ranges(index, ranges, descending=descending, first_records=first_records):
+            entries = [(UNORDERED_KEY, record.rid) for record in changed]
+            entries += [entry for entry in page.entries if not self._get_staged(entry[1])]
+            records = [*changed, *(record for record in page.records if not self._get_staged(record.rid))]
+            yield IndexPage(entries, records if first_records else [], page.is_last)
+            changed = []
+
+    def scan_index(self, index: str) -> Iterator[list[tuple[bytes, RID]]]:
+        class_name = self.schema.get_index(index).class_name
+        if self._list_staged(self.schema.list_cluster_ids(class_name)):
+            raise StatementNotSupported(
+                what=f"Reading index:{index} in a transaction that has changed its records",
+                instead=f": select from the class {class_name}",
+            )
+        entries = self._view.scan_index(index)
+        if isinstance(entries, Generator):
+            self._cleanup.callback(entries.close)
+        return entries

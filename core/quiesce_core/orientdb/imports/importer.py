@@ -1,0 +1,322 @@
+"""Import an export of OrientDB into a cluster: the whole file, or nothing.
+
+The first pass over the file reads everything and writes nothing, so a damaged file is refused before the import creates
+anything. The last pass fills a hidden database, or hidden record clusters in an existing one. The import then checks
+the record counts and publishes the result. If a step fails, the import drops everything that it created.
+
+A pass in between finds all records that would be refused. It runs if record ids change, if records may be skipped, and
+for merges and dry runs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import suppress
+from itertools import chain, groupby
+from operator import attrgetter
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from quiesce import reasons
+from quiesce.errors import (
+    DatabaseExists,
+    DuplicateKey,
+    FailedAfterChange,
+    InvalidDocument,
+    OutcomeUnknown,
+    QuiesceError,
+    UnknownDatabase,
+    is_error,
+)
+from quiesce.records.schema import Schema
+from quiesce.text import format_duration
+from quiesce.v1.databases_pb2 import Database, DatabaseState, SchemaChange
+from quiesce_core.orientdb.imports.check import ImportCheck, ImportFaults, ignore_malformed_record
+from quiesce_core.orientdb.imports.merging import DatabaseMerge
+from quiesce_core.orientdb.imports.plan import (
+    ImportPlan,
+    RecordConverter,
+    add_unknown_clusters,
+    build_rid_map_for_new_database,
+    reserve_dangling_ids,
+)
+from quiesce_core.orientdb.imports.report import ImportProgress, ImportReport, build_import_report
+from quiesce_core.orientdb.imports.staging import StagedDatabase, StagedMerge
+from quiesce_core.orientdb.options import ImportOptions
+from quiesce_core.orientdb.reader import ExportReader
+from quiesce_core.orientdb.survey import ExportSurvey, SkippedRecord, select_for_import, survey_export_incrementally
+from quiesce_core.records.loader import RecordTuple, load_records
+from quiesce_core.schema.changes import check_database_name
+from quiesce_core.schema.patterns import check_pattern_steps, list_class_patterns
+
+if TYPE_CHECKING:
+    from quiesce.client import AsyncClient
+
+CLEANUP_TIMEOUT_S = 30.0
+
+
+async def import_database(
+    client: AsyncClient | None,
+    path: Path,
+    database: str,
+    options: ImportOptions | None = None,
+    *,
+    progress: ImportProgress | None = None,
+) -> ImportReport:
+    """Import an export. Ids, versions and values stay as in the file, unless the options change them.
+
+    Args:
+        client: the client of the cluster. None is allowed in a dry run without `merge`.
+        path: the file.
+        database: the name of the new database. With `merge` or `replace_empty`, the name of an existing one.
+        options: the options of the import.
+        progress: receives the progress.
+
+    Raises:
+        InvalidDatabaseName, DatabaseExists, UnknownDatabase, DatabaseNotEmpty, UnfinishedImport, InvalidRequest: raised
+            before the file is read.
+        MalformedExport, TruncatedExport, FileUnusable, MergeConflict: raised before anything is created.
+        UnfitRecordInExport, DuplicateKeyInExport, ...: the import dropped everything that it had created.
+        ImportLeftBehind: the import failed, and so did the cleanup.
+        OutcomeUnknown: the connection was lost during the last step. Everything may have been imported.
+        asyncio.CancelledError: `progress.published` says whether everything was imported before.
+    """
+    importer = _Importer(client, path, database, options or ImportOptions(), progress or ImportProgress())
+    return await importer.run()
+
+
+class _Importer:
+    def __init__(
+        self, client: AsyncClient | None, path: Path, database: str, options: ImportOptions, progress: ImportProgress
+    ) -> None:
+        self._client = client
+        self.options = options
+        self._database = database
+        # The name of the new database until it is published. The name must not be longer than 128 characters.
+        self._hidden_name = f"{database[:120]}$import" if self.options.replace_empty else database
+        self._progress = progress
+        self._progress.published = False
+        self._survey = ExportSurvey(path, allocates_ids=options.merge)
+        self._skipped: list[SkippedRecord] = []
+        self._skipped_count = 0
+
+    @property
+    def client(self) -> AsyncClient:
+        assert self._client is not None  # noqa: S101 - only a dry run has no client, and it sends no requests
+        return self._client
+
+    async def run(self) -> ImportReport:
+        """Run the import, or only its checks."""
+        options, survey = self.options, self._survey
+        target = await self._prepare_target_database()
+        await self._survey_file()
+        survey.target_classes = list(target.classes) if target is not None else []
+        select_for_import(survey, options)
+        await asyncio.to_thread(check_pattern_steps, self._database, list_class_patterns(survey.classes))
+        if target is not None:
+            return await self._merge_into_database(target)
+        return await self._import_into_new_database()
+
+    # --- checks before anything is created
+
+    async def _prepare_target_database(self) -> Database | None:
+        """Return the database to merge into, or None for a new one. Raises if the target cannot be used."""
+        if self.options.merge:
+            return await self._prepare_merge_target()
+        check_database_name(self._hidden_name)
+        if self._client is None:
+            return None
+        if self.options.replace_empty:
+            existing = await self.client.raw.get_definition(self._database)
+            if any(cluster.records for cluster in existing.clusters):
+                raise reasons.database_not_empty(database=self._database)
+        for database in await self.client.raw.list_databases(all=True):
+            if database.name == self._hidden_name:
+                if database.state != DatabaseState.DATABASE_STATE_IMPORTING:
+                    raise DatabaseExists(database=self._hidden_name)
+                # Users do not know the hidden name. So drop the remains of `replace_empty` without a question.
+                if not (self.options.discard_unfinished or self.options.replace_empty):
+                    raise reasons.unfinished_import(database=self._database)
+                if not self.options.dry_run:
+                    await self.client.drop_database(self._hidden_name)
+        return None
+
+    async def _prepare_merge_target(self) -> Database:
+        target = await self.client.raw.get_definition(self._database)
+        if target.state == DatabaseState.DATABASE_STATE_IMPORTING:
+            raise reasons.database_importing(database=self._database)
+        if unfinished := [
+            SchemaChange(discard_cluster=cluster.name) for cluster in target.clusters if cluster.importing
+        ]:
+            if not self.options.discard_unfinished:
+                raise reasons.unfinished_import(database=self._database)
+            if not self.options.dry_run:
+                target = await self.client.raw.alter_schema(target.name, unfinished)
+        return target
+
+    async def _survey_file(self) -> None:
+        on_skip = self._report_skipped_record if self.options.on_error == "skip" else None
+        for fraction in survey_export_incrementally(self._survey, on_skip):
+            self._progress.on_survey_progress(fraction)
+            await asyncio.sleep(0)
+
+    def _report_skipped_record(self, skipped: SkippedRecord) -> None:
+        self._skipped_count += 1
+        if len(self._skipped) < 100:
+            self._skipped.append(skipped)
+        self._progress.on_record_skipped(skipped)
+
+    async def _check_records(
+        self, plan: ImportPlan, merge: DatabaseMerge | None = None, *, skip: bool
+    ) -> tuple[RecordConverter, ImportFaults]:
+        """Find the records that the cluster would refuse, and report duplicate keys. With `skip`, exclude them.
+
+        Raises:
+            UnfitRecordInExport, DuplicateKeyInExport: there are such records, they are not skipped, and this is no dry
+                run.
+        """
+        on_skip = self._report_skipped_record if skip else None
+        check = ImportCheck(plan, self._client, merge, on_skip, self._progress.on_check_progress)
+        converter = await check.run()
+        for conflict in check.faults.conflicts:
+            self._progress.on_key_conflict(conflict)
+        error = check.faults.build_error(self._survey.path)
+        if error and not skip and not self.options.dry_run:
+            raise error
+        return converter, check.faults
+
+    # --- the load
+
+    async def _import_into_new_database(self) -> ImportReport:
+        options, survey = self.options, self._survey
+        plan = ImportPlan(survey, options, build_rid_map_for_new_database(survey, options))
+        plan.check_section_sizes()
+        plan.check_definitions(self._database)
+        self._progress.on_survey_done(survey)
+        if options.dry_run or plan.skips_invalid_records or not plan.rid_map.is_identity:
+            converter, faults = await self._check_records(plan, skip=plan.skips_invalid_records)
+            if options.dry_run:
+                return self._build_report(converter, faults)
+            plan.rid_map = add_unknown_clusters(plan.rid_map, converter.link_checker.max_dangling_positions, set())
+        try:
+            return await self._load_and_publish(StagedDatabase(self.client, self._hidden_name, self._database, plan))
+        except QuiesceError as error:
+            if is_error(error, DuplicateKey, InvalidDocument, reasons.record_too_large):
+                # Find all records that the cluster refuses, because its error names only one, without its place.
+                await self._check_records(plan, skip=False)
+            raise
+
+    async def _merge_into_database(self, target: Database) -> ImportReport:
+        merge = DatabaseMerge(self._survey, self.options, target)
+        merge.check_definitions()
+        merge.check_schema_changes()
+        plan = merge.predict_import_plan()
+        plan.check_section_sizes()
+        self._progress.on_survey_done(self._survey)
+        converter, faults = await self._check_records(plan, merge, skip=plan.skips_invalid_records)
+        if self.options.dry_run:
+            return self._build_report(converter, faults)
+        clusters = merge.plan_hidden_clusters(converter.link_checker.max_dangling_positions)
+        try:
+            return await self._load_and_publish(StagedMerge(self.client, self._database, merge, clusters))
+        except DuplicateKey as error:
+            # The key was written to the database in the meantime, or a new index also covers existing records.
+            raise reasons.duplicate_key_in_export(**{**error.fields, "file": self._survey.path, "count": 1}) from error
+
+    async def _load_and_publish(self, staged: StagedDatabase | StagedMerge) -> ImportReport:
+        try:
+            plan = await staged.create()
+            converter = RecordConverter(plan)
+            await self._load_records(staged.database, converter)
+            _check_record_counts(Schema(await self.client.raw.get_definition(staged.database)), plan)
+            reserved_ids = reserve_dangling_ids(plan, converter.link_checker.max_dangling_positions)
+            await self._publish(staged.publish(plan, reserved_ids), staged.is_published)
+        except BaseException as error:
+            await self._roll_back(error, staged.drop)
+            raise
+        return self._build_report(converter)
+
+    async def _load_records(self, database: str, converter: RecordConverter) -> None:
+        plan, total = converter.plan, self._survey.records
+        with self._survey.open_reader(ignore_malformed_record if plan.skips_invalid_records else None) as reader:
+            await load_records(
+                self.client,
+                database,
+                chain(self._convert_records(reader, converter), plan.generate_mapping_records()),
+                lambda written: self._progress.on_records_written(written, total),
+                ordered=any(index.definition.type.startswith("DICTIONARY") for index in self._survey.indexes),
+            )
+
+    def _convert_records(self, reader: ExportReader, converter: RecordConverter) -> Iterator[RecordTuple]:
+        """Yield the records of the file with their new ids, and report the end of each record cluster."""
+        plan, keeps_ids = converter.plan, converter.plan.rid_map.is_identity
+        names = {cluster.id: plan.get_cluster_name(cluster) for cluster in self._survey.clusters}
+        records = chain.from_iterable(converter.convert(part) for part in reader if isinstance(part, list))
+        for cluster_id, cluster_records in groupby(records, attrgetter("cluster")):
+            count = 0
+            for record in cluster_records:
+                count += 1
+                yield record if keeps_ids else plan.rid_map[record[:2]] + record[2:]
+            self._progress.on_cluster_done(names[cluster_id], count)
+
+    # --- the last step, and the cleanup
+
+    async def _publish(self, request: Coroutine[Any, Any, object], is_published: Callable[[], Awaitable[bool]]) -> None:
+        """Send the request that publishes everything, and find out its outcome.
+
+        The cluster may apply the request after a cancellation. So wait for the outcome, until a second cancellation.
+        """
+
+        async def publish() -> None:
+            try:
+                await request
+                self._progress.published = True
+            except QuiesceError as error:
+                # Perhaps only the answer was lost.
+                self._progress.published = await is_published()
+                # A large merge builds its new indexes after the publication, and that can fail.
+                if not self._progress.published or isinstance(error, FailedAfterChange):
+                    raise
+
+        self._progress.published = None
+        publishing = asyncio.create_task(publish())
+        try:
+            await asyncio.wait([publishing])
+        except asyncio.CancelledError:
+            with suppress(QuiesceError, TimeoutError):
+                async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                    await publishing
+            raise
+        await publishing
+
+    async def _roll_back(self, error: BaseException, undo: Callable[[], Awaitable[None]]) -> None:
+        """Remove what the import has created, unless it may be published."""
+        if self._progress.published is None and isinstance(error, QuiesceError):
+            raise OutcomeUnknown(detail=error) from error
+        if self._progress.published is not False:
+            return
+        try:
+            # A second cancellation ends the cleanup at once. The next import can discard the remains.
+            async with asyncio.timeout(CLEANUP_TIMEOUT_S):
+                await undo()
+        except UnknownDatabase:
+            return
+        except (QuiesceError, TimeoutError) as failure:
+            detail = error if isinstance(error, QuiesceError) else type(error).__name__
+            timeout_detail = f"no answer in {format_duration(CLEANUP_TIMEOUT_S)}"
+            cleanup = failure if isinstance(failure, QuiesceError) else timeout_detail
+            raise reasons.import_left_behind(database=self._database, detail=detail, cleanup=cleanup) from error
+
+    def _build_report(self, converter: RecordConverter, faults: ImportFaults | None = None) -> ImportReport:
+        report = build_import_report(self._database, converter, faults or ImportFaults())
+        report.skipped, report.skipped_listed = self._skipped_count, self._skipped
+        return report
+
+
+def _check_record_counts(schema: Schema, plan: ImportPlan) -> None:
+    """Check the number of records in each record cluster. Raises ImportIncomplete."""
+    for cluster_id, expected in plan.count_expected_records().items():
+        if (actual := schema.count_records([cluster_id])) != expected:
+            name = schema.clusters[cluster_id].name if cluster_id in schema.clusters else f"#{cluster_id}"
+            raise reasons.import_incomplete(database=schema.name, cluster=name, actual=actual, expected=expected)

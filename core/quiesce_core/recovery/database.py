@@ -1,0 +1,236 @@
+"""Recovers a whole database. It appears at once and complete, or not at all.
+
+The records go into a hidden database, as in an import. One command then compares its counts and checksums with those
+of the snapshot, moves its next ids past the used ones, and gives it its name: see nodes/quiesce_node/state/recovery.py.
+
+The engine removes nothing after a failure, because it may be killed anyway. Its job does that: see `hidden.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterator, Sequence
+
+from quiesce import reasons
+from quiesce.errors import BatchTooLarge, DatabaseExists, InvalidDocument, UnknownDatabase
+from quiesce.internal.v1.database_recovery_pb2 import PublishRecoveredRequest, SetKeyOwnersRequest
+from quiesce.unicode import to_upper_case
+from quiesce.v1.databases_pb2 import (
+    Database,
+    DatabaseState,
+    IndexDefinition,
+    PreserveSection,
+    RecordCluster,
+    SchemaChange,
+    UsedIds,
+)
+from quiesce.v1.recovery_job_pb2 import RecoverRequest, RecoveryReport
+from quiesce_core._native import segment_checksum
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.records.loader import BATCH_RECORDS, WRITE_TIMEOUT_S, RecordTuple, load_records
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.hidden import (
+    build_report,
+    count_records,
+    format_hidden_name,
+    format_replaced_name,
+    get_target_database,
+)
+from quiesce_core.repository.snapshots.recovery_point import RecoveryPoint
+from quiesce_core.schema.changes import check_database_name
+from quiesce_core.server.daemon_client import DaemonClient
+from quiesce_core.snapshot.checksums import RecordTally, add_to_checksum
+from quiesce_core.snapshot.lineage import Lineage
+from quiesce_core.snapshot.pages import STORED_HEADER, KeyOwner, replace_versions
+
+# After `replace`, all records get one random version from this range: see docs/decisions/0115.
+_NEW_VERSIONS = range(1 << 28, 1 << 29)
+
+
+async def recover_database(
+    client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+) -> RecoveryReport:
+    """Write a database of a recovery point into the cluster, or in a dry run only check that this is possible.
+
+    Raises:
+        InvalidDatabaseName, RecoveryTargetExists, DatabaseImporting: the cluster cannot take it.
+        UnknownDatabase, DatabaseIncomplete: the snapshot lacks the database, or has only a part of it.
+        DamagedObject, RecoveredDatabaseDiffers, and the errors of writes: the database stays hidden.
+        OutcomeUnknown: the database may be published.
+    """
+    target = get_target_database(request)
+    check_database_name(target)
+    members = (await client.admin.members()).proto
+    existing = await _find_database(client, target)
+    if existing is not None and existing.state == DatabaseState.DATABASE_STATE_IMPORTING:
+        raise reasons.database_importing(database=target)
+    if existing is not None and not request.replace:
+        raise reasons.recovery_target_exists(database=target)
+    copy = await asyncio.to_thread(_DatabaseCopy, client, point, request, attempt)
+    if not request.dry_run:
+        await copy.fill_hidden_database()
+        await copy.publish(is_own_lineage=Lineage.from_member_list(members).includes(point.manifest))
+        existing = await _find_database(client, format_replaced_name(target, attempt.job_id))
+    report = build_report(target, copy.record_count, existing)
+    unbuilt_indexes = point.manifest.source.unbuilt_indexes
+    report.whole_database.missing_indexes.extend(
+        index.name for index in unbuilt_indexes if index.database == request.database
+    )
+    return report
+
+
+async def _find_database(client: DaemonClient, name: str) -> Database | None:
+    try:
+        return await client.raw.get_definition(name)
+    except UnknownDatabase:
+        return None
+
+
+class _DatabaseCopy:
+    """Copies one database from a recovery point into the cluster."""
+
+    def __init__(
+        self, client: DaemonClient, point: RecoveryPoint, request: RecoverRequest, attempt: RecoveryAttempt
+    ) -> None:
+        self._client = client
+        self._point = point
+        self._request = request
+        self._attempt = attempt
+        self._source = point.open_database(request.database)
+        self._definition = self._source.definition
+        if self._definition.state == DatabaseState.DATABASE_STATE_IMPORTING:
+            raise reasons.database_incomplete(database=request.database, snapshot_id=point.manifest.snapshot_id)
+        self._hidden_name = format_hidden_name(attempt.job_id, attempt.number)
+        # The record clusters of an unfinished merge were never visible.
+        self._clusters = [cluster for cluster in self._definition.clusters if not cluster.importing]
+        self._dictionaries = [index for index in self._definition.indexes if _is_dictionary(index)]
+        self._new_version = secrets.choice(_NEW_VERSIONS) if request.replace else None
+        # What the segments that were read so far contain, by record cluster.
+        self._tallies: dict[int, RecordTally] = {}
+        self.record_count = count_records(self._definition)
+
+    async def fill_hidden_database(self) -> None:
+        """Create the hidden database with the schema, the records and the owners of keys."""
+        self._attempt.report_progress("schema")
+        await self._client.raw.create_database(self._hidden_name, importing=True, request_id=self._attempt.job_id)
+        # A takeover that this check misses will find the database, and drop it.
+        await self._attempt.check_ownership()
+        hit_failpoint("recovery.hidden")
+        for changes in filter(None, self._build_schema_changes()):
+            await self._client.raw.alter_schema(self._hidden_name, changes, timeout_s=WRITE_TIMEOUT_S)
+        try:
+            await self._load_records()
+        except InvalidDocument:
+            await self._load_records_before_indexes()
+        for index in self._dictionaries:
+            await self._set_key_owners(index)
+        hit_failpoint("recovery.loaded")
+
+    async def publish(self, *, is_own_lineage: bool) -> None:
+        """Let the nodes check the hidden database, and give it its name."""
+        definition, target = self._definition, get_target_database(self._request)
+        source = UsedIds(
+            name=definition.name,
+            database_id=definition.id if is_own_lineage else 0,
+            next_cluster=definition.allocation.next_cluster,
+            next_positions={
+                **definition.allocation.dropped_clusters,
+                **{cluster.id: cluster.next_position for cluster in definition.clusters},
+            },
+        )
+        request = PublishRecoveredRequest(database=self._hidden_name, new_name=target, source=source)
+        if self._request.replace:
+            request.replaced_name = format_replaced_name(target, self._attempt.job_id)
+        for cluster in self._clusters:
+            request.tallies.add(
+                cluster=cluster.id, records=cluster.records, checksum=self._tallies[cluster.id].checksum
+            )
+        self._attempt.report_progress("publish")
+        await self._attempt.check_ownership()
+        hit_failpoint("recovery.publishing")
+        try:
+            await self._client.admin.publish_recovered(request)
+        except DatabaseExists as error:
+            raise reasons.recovery_target_exists(**error.fields) from None
+        hit_failpoint("recovery.published")
+
+    def _build_schema_changes(self) -> list[list[SchemaChange]]:
+        """Return the changes that create the definition, in several requests, because each has a limit."""
+        definition = self._definition
+        return [
+            [
+                SchemaChange(create_cluster=RecordCluster(id=cluster.id, name=cluster.name))
+                for cluster in self._clusters
+            ],
+            [SchemaChange(create_class=class_definition) for class_definition in definition.classes],
+            [SchemaChange(create_index=index) for index in sorted(definition.indexes, key=lambda index: index.id)],
+            [
+                SchemaChange(preserve=PreserveSection(section=section, json=text))
+                for section, text in sorted(definition.preserved.items())
+            ],
+        ]
+
+    async def _load_records_before_indexes(self) -> None:
+        """Load again, and build the indexes in steps. Late indexes may give a record more keys than a write adds."""
+        indexes = sorted(self._definition.indexes, key=lambda index: index.id)
+        for index in indexes:
+            await self._client.raw.alter_schema(self._hidden_name, [SchemaChange(drop_index=index.name)])
+        await self._load_records()
+        for index in indexes:
+            await self._client.raw.alter_schema(
+                self._hidden_name, [SchemaChange(create_index=index)], timeout_s=WRITE_TIMEOUT_S
+            )
+            self._attempt.report_progress("keys")
+
+    async def _load_records(self) -> None:
+        self._tallies = {cluster.id: RecordTally() for cluster in self._clusters}
+        self._attempt.report_progress("load", 0, self.record_count)
+        # The owner pages expect that the record with the highest id has each DICTIONARY key.
+        records, ordered = self._read_records(self._tallies), bool(self._dictionaries)
+        await load_records(
+            self._client, self._hidden_name, records, self._report_loaded, ordered=ordered, read_in_thread=True
+        )
+
+    def _read_records(self, tallies: dict[int, RecordTally]) -> Iterator[RecordTuple]:
+        """Yield the records in the order of their ids, and add up their checksums."""
+        rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in tallies]
+        for segment in self._point.read_segments(rows):
+            cluster, stored = segment.row.cluster, self._point.decode_records(segment)
+            raw = segment.raw if self._new_version is None else replace_versions(segment.raw, self._new_version)
+            records, checksum = tallies[cluster]
+            checksum = add_to_checksum(checksum, int.from_bytes(segment_checksum(segment.row.page, raw)))
+            tallies[cluster] = RecordTally(records + len(stored), checksum)
+            for key, value in stored:
+                version, kind = STORED_HEADER.unpack_from(value)
+                body = value[STORED_HEADER.size :]
+                yield cluster, int.from_bytes(key), self._new_version or version, kind, body
+
+    def _report_loaded(self, records: int) -> None:
+        self._attempt.report_progress("load", records, self.record_count)
+        hit_failpoint("recovery.loading")
+
+    async def _set_key_owners(self, index: IndexDefinition) -> None:
+        pages = self._source.read_key_owners(index.id)
+        while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            for start in range(0, len(page), BATCH_RECORDS):
+                await self._send_key_owners(index.name, page[start : start + BATCH_RECORDS])
+
+    async def _send_key_owners(self, index_name: str, owners: Sequence[KeyOwner]) -> None:
+        request = SetKeyOwnersRequest(database=self._hidden_name, index_name=index_name)
+        for key, rid in owners:
+            owner = request.owners.add(key=key)
+            if rid is not None:
+                owner.cluster, owner.position = rid
+        try:
+            await self._client.admin.set_key_owners(request)
+        except BatchTooLarge:
+            if not (half := len(owners) // 2):
+                raise
+            await self._send_key_owners(index_name, owners[:half])
+            await self._send_key_owners(index_name, owners[half:])
+        self._attempt.report_progress("keys")
+
+
+def _is_dictionary(index: IndexDefinition) -> bool:
+    return index.maintained and to_upper_case(index.type).startswith("DICTIONARY")

@@ -1,0 +1,187 @@
+"""Vertices and edges as a recovery sees them. Nothing here does any I/O.
+
+A *bag* is a field of a vertex that lists its edges of one class and one direction: see `sql.expressions.graph`. A
+recovery
+compares and replaces all other fields as a whole, but merges bags link by link.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from typing import Any
+
+from quiesce.records import RID, LinkBag, LinkList, LinkSet, RawRecord, RecordKind, encode_document
+from quiesce.records.schema import Schema
+from quiesce.records.types import MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.sql.expressions.graph import can_hold_edges
+from quiesce.sql.reads.traversal import find_links
+from quiesce.unicode import to_lower_case
+from quiesce.v1.records_pb2 import VertexMerge
+from quiesce_core.recovery.fields import FieldDifference, compare_fields, join_fields, split_body
+
+OPPOSITE_DIRECTIONS = {"out": "in", "in": "out"}
+
+
+class GraphSchema:
+    """Which records are vertices and edges, in any of the given definitions of one database."""
+
+    def __init__(self, *schemas: Schema) -> None:
+        self.vertex_clusters: set[int] = set()
+        # The part of a bag's name after the direction, by the record cluster of the edges.
+        self.edge_labels: dict[int, str] = {}
+        self._known_labels = {""}
+        for schema in schemas:
+            self.add_schema(schema)
+
+    def add_schema(self, schema: Schema) -> None:
+        """Add the classes of one more definition."""
+        self.vertex_clusters.update(schema.list_cluster_ids("V"))
+        self._known_labels |= schema.get_subclass_names("E")
+        for cluster in schema.list_cluster_ids("E"):
+            class_name = schema.owners[cluster].name
+            self.edge_labels[cluster] = "" if class_name == "E" else class_name
+
+    def is_vertex(self, record: RawRecord) -> bool:
+        """Return whether a record is a vertex."""
+        return record.rid.cluster in self.vertex_clusters and record.kind is RecordKind.DOCUMENT
+
+    def is_edge(self, rid: RID) -> bool:
+        """Return whether an id is that of an edge."""
+        return rid.cluster in self.edge_labels
+
+    def is_bag(self, name: str, value: object) -> bool:
+        """Return whether a field of a vertex lists edges. A link named `in_charge` does not, without such a class."""
+        direction, separator, label = name.partition("_")
+        is_named_so = separator and direction in OPPOSITE_DIRECTIONS and to_lower_case(label) in self._known_labels
+        return bool(is_named_so) and can_hold_edges(value)
+
+    def find_ends(self, record: RawRecord) -> dict[str, RID]:
+        """Return the ends of an edge by their directions. Other records have none."""
+        if not self.is_edge(record.rid) or record.kind is RecordKind.BLOB:
+            return {}
+        return {name: end for name in OPPOSITE_DIRECTIONS if isinstance(end := record.get(name), RID)}
+
+    def list_differences(self, before: RawRecord, after: RawRecord) -> list[FieldDifference]:
+        """Return the fields in which two states of a record differ, without bags."""
+
+        def is_bag_in_both(name: str) -> bool:
+            return all(self.is_bag(name, record[name]) for record in (before, after) if name in record)
+
+        is_vertex = self.is_vertex(before)
+        return [field for field in compare_fields(before, after) if not (is_vertex and is_bag_in_both(field.name))]
+
+
+def is_record_id(link: RID) -> bool:
+    """Return whether a record can have this id. OrientDB writes `#-1:-1` for a link without a target."""
+    return 0 <= link.cluster <= MAX_CLUSTER_ID and 0 <= link.position <= MAX_POSITION
+
+
+def list_link_targets(record: RawRecord) -> list[RID]:
+    """Return the ids that a record links to, in any field and at any depth."""
+    if record.kind is RecordKind.BLOB or b"#" not in record.body:
+        return []
+    return list(filter(is_record_id, find_links(record.document())))
+
+
+class MutableVertex:
+    """A vertex whose bags can be changed. All other fields keep their bytes."""
+
+    def __init__(self, record: RawRecord, graph: GraphSchema) -> None:
+        self._body = record.body
+        self._document = document = record.document()
+        self.bag_types = {name: type(value) for name, value in document.items() if graph.is_bag(name, value)}
+        # The links in the body.
+        self.stored_bags = {name: _list_bag_links(document[name]) for name in self.bag_types}
+        # How often each bag names each record.
+        self.bags = {name: Counter(links) for name, links in self.stored_bags.items()}
+
+    def accepts_links(self, name: str) -> bool:
+        """Return whether a field is a bag, or can become one."""
+        return name in self.bags or self._document.get(name) is None
+
+    def count_links(self, name: str, target: RID) -> int:
+        """Return how often a bag names a record."""
+        return self.bags[name][target] if name in self.bags else 0
+
+    def find_bag(self, direction: str, edge: RID) -> str | None:
+        """Return the name of a bag of this direction that names an edge."""
+        return next((name for name, bag in self.bags.items() if edge in bag and name.startswith(f"{direction}_")), None)
+
+    def set_link_count(self, name: str, target: RID, count: int) -> None:
+        """Let a bag name a record so many times."""
+        bag = self.bags.setdefault(name, Counter())
+        bag[target] = count
+        if not count:
+            del bag[target]
+
+    def replace_bags(self, other: MutableVertex | None) -> None:
+        """Replace the links of all bags by those of another state of this vertex. None: by no links."""
+        self.bags = {name: Counter() for name in self.bags}
+        if other is not None:
+            self.bags.update(other.bags)
+            self.bag_types = {**other.bag_types, **self.bag_types}
+
+    def encode_without_bags(self, stored: MutableVertex) -> bytes:
+        """Return a body for an update of `stored`. It includes an untyped `[]`, which a node would not keep."""
+        bag_types = (*self.bag_types.items(), *stored.bag_types.items())
+        typed_names = {name for name, bag_type in bag_types if bag_type in (RID, LinkBag, LinkList, LinkSet)}
+        names = typed_names.intersection(self.bags)
+        return join_fields({name: field for name, field in split_body(self._body).items() if name not in names})
+
+    def encode(self, model: MutableVertex | None) -> bytes:
+        """Return the body. Changed bags get the types and the order of `model`, and further links come last.
+
+        A bag that becomes empty is removed if `model` lacks it.
+        """
+        model = model or self
+        changed_bags = {}
+        for name, bag in self.bags.items():
+            if name in self.stored_bags and bag == Counter(self.stored_bags[name]):
+                continue
+            unplaced, links = bag.copy(), []
+            for link in model.stored_bags.get(name, ()):
+                if unplaced[link] > 0:
+                    unplaced[link] -= 1
+                    links.append(link)
+            links += unplaced.elements()
+            changed_bags[name] = _build_bag(model.bag_types.get(name) or self.bag_types.get(name), links)
+        removed_names = {name for name in changed_bags if not self.bags[name] and name not in model.bag_types}
+        return _replace_bags(self._body, changed_bags, removed_names) if changed_bags else self._body
+
+
+def build_link_merge(before: MutableVertex, after: MutableVertex) -> VertexMerge | None:
+    """Return the merge that makes the same changes to the bags. None: it cannot add parallel lightweight edges."""
+    changed_links = {
+        (name, target)
+        for name in before.bags.keys() | after.bags.keys()
+        for target, _ in before.bags.get(name, Counter()).items() ^ after.bags.get(name, Counter()).items()
+    }
+    merge = VertexMerge()
+    for name, target in sorted(changed_links):
+        # Removing a link before adding it gives the same result if another client has added it meanwhile.
+        merge.removed.add(field=name, target=target.to_proto())
+        direction = name.partition("_")[0]
+        for bag_name, bag in after.bags.items():
+            if bag_name.startswith(direction) and target in bag:
+                if bag[target] > 1:
+                    return None
+                merge.added.add(field=bag_name, target=target.to_proto())
+    return merge
+
+
+def _list_bag_links(value: Any) -> list[RID]:
+    return list(filter(is_record_id, find_links(value)))
+
+
+def _build_bag(bag_type: type | None, links: list[RID]) -> object:
+    # OrientDB before 1.7 stored edges in sets, and a single edge as a link.
+    if bag_type is RID and len(links) == 1:
+        return links[0]
+    if bag_type is LinkSet and len(set(links)) == len(links):
+        return LinkSet(links)
+    return LinkList(links) if bag_type is LinkList else LinkBag(links)
+
+
+def _replace_bags(body: bytes, bags: dict[str, object], removed_names: set[str]) -> bytes:
+    fields = split_body(body) | split_body(encode_document(bags))
+    return join_fields({name: field for name, field in fields.items() if name not in removed_names})

@@ -1,0 +1,444 @@
+"""The lists of a recovery, in a temporary SQLite database. So a part of any size needs little memory.
+
+SQLite keeps a small database in memory. A large one gets a file in TMPDIR without a name, so nothing remains after a
+crash.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import pickle
+import shutil
+import sqlite3
+import struct
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Any, TypeVar
+
+from quiesce import reasons
+from quiesce.client.watch import RawWatchedRecord
+from quiesce.limits import RECOVERY_STEP_BYTES, RECOVERY_STEP_RECORDS
+from quiesce.records import RID, RawRecord, RecordKind
+from quiesce.text import format_size
+from quiesce.v1.recovery_job_pb2 import RECORD_ACTION_RELINK, RecordAction
+from quiesce_core.recovery.planning import (
+    LaterWrites,
+    LinkTask,
+    PartTask,
+    PlannedChange,
+    PlanNote,
+    RecordTask,
+    Stage,
+    WritePlan,
+)
+from quiesce_core.recovery.tracing import RecordTrace
+from quiesce_core.snapshot.pages import PAGE_POSITIONS
+
+Item = TypeVar("Item")
+# The bytes of ids sort like the ids.
+_ID = struct.Struct(">HQ")
+_IDS_PER_QUERY = 500
+_PAGE_BYTES = 4_096
+# Names of fields can be long, and the cluster stores notes with the job.
+_DETAIL_CHARACTERS = 300
+_TABLES = """
+PRAGMA journal_mode = OFF;
+PRAGMA temp_store = FILE;
+PRAGMA cache_size = -32768;
+-- Records that must be read from the recovery point. `depth` counts the links from the selection to them.
+CREATE TABLE requested (id BLOB PRIMARY KEY, depth, selected) WITHOUT ROWID;
+CREATE TABLE record_tasks (id BLOB PRIMARY KEY, version, kind, body, selected, reversal, depth, stage);
+CREATE INDEX record_tasks_by_depth ON record_tasks (stage, depth, id);
+CREATE TABLE links (vertex, bag, target, times, at_most, needed, PRIMARY KEY (vertex, bag, target)) WITHOUT ROWID;
+-- For an undo: the history of each record that the statement has written.
+CREATE TABLE traces (id BLOB PRIMARY KEY, trace);
+-- For a recovery that continues an unfinished one: see `LaterWrites`.
+CREATE TABLE later_writes (id BLOB PRIMARY KEY, start_version, is_deleted) WITHOUT ROWID;
+-- The old records that need a write. Those with the same `turn` above 0 need the same write.
+CREATE TABLE needed (id BLOB PRIMARY KEY, stage, turn) WITHOUT ROWID;
+CREATE INDEX needed_in_order ON needed (stage, turn, id);
+-- The draft. A record that is deleted has no body.
+CREATE TABLE changes (id BLOB PRIMARY KEY, version, kind, body, action, old_version, old_body);
+-- The records that the recovery has changed in the cluster.
+CREATE TABLE written (id BLOB PRIMARY KEY, action) WITHOUT ROWID;
+CREATE TABLE notes (id, action, detail, is_draft, PRIMARY KEY (action, id)) WITHOUT ROWID;
+-- The keys of unique indexes that changed records get or lose.
+CREATE TABLE unique_keys (key, is_claimed, id, index_name, PRIMARY KEY (key, is_claimed, id)) WITHOUT ROWID;
+CREATE INDEX released_keys ON unique_keys (id) WHERE NOT is_claimed;
+"""
+
+
+@contextlib.contextmanager
+def open_worksheet() -> Iterator[Worksheet]:
+    """Provide an empty worksheet. It takes at most half of the free space, because a node may use the same disk.
+
+    Raises:
+        RecoveryTooLarge: it needs more.
+        RecoveryInterrupted: its file cannot be written.
+    """
+    max_bytes = shutil.disk_usage(tempfile.gettempdir()).free // 2
+    try:
+        with contextlib.closing(sqlite3.connect("")) as connection:
+            connection.executescript(f"PRAGMA page_size = {_PAGE_BYTES}; {_TABLES}")
+            connection.execute(f"PRAGMA max_page_count = {max(1, max_bytes // _PAGE_BYTES)}")
+            yield Worksheet(connection)
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode == sqlite3.SQLITE_FULL:
+            limit = f"{format_size(max_bytes)} of disk space, half of what is free in the `spool_directory`"
+            raise reasons.recovery_too_large(limit=limit) from error
+        raise reasons.recovery_interrupted(detail=f"its temporary file cannot be written: {error}") from error
+
+
+class Worksheet:
+    """What a recovery wants, and what it changes. While a method yields from a table, do not change that table."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._execute = connection.execute
+        self._execute_many = connection.executemany
+
+    # --- the records to read
+
+    def request_records(self, ids: Iterable[RID], depth: int, *, selected: bool = False) -> None:
+        """Note records to read from the recovery point, unless they have tasks already."""
+        self._execute_many(
+            "INSERT INTO requested SELECT ?1, ?2, ?3 WHERE NOT EXISTS (SELECT 1 FROM record_tasks WHERE id = ?1)"
+            " ON CONFLICT (id) DO UPDATE SET depth = min(depth, excluded.depth)",
+            ((_pack_id(rid), depth, selected) for rid in ids),
+        )
+
+    def list_requested_pages(self) -> set[tuple[int, int]]:
+        """Return the record cluster and the number of each page with requested records."""
+        ids = (_ID.unpack(key) for (key,) in self._execute("SELECT id FROM requested"))
+        return {(cluster, position // PAGE_POSITIONS) for cluster, position in ids}
+
+    def find_requests(self, first: RID, last: RID) -> dict[RID, tuple[int, bool]]:
+        """Return the depth of each requested record in a range, and whether it is selected."""
+        rows = self._execute("SELECT * FROM requested WHERE id BETWEEN ? AND ?", (_pack_id(first), _pack_id(last)))
+        return {_unpack_id(key): (depth, bool(selected)) for key, depth, selected in rows}
+
+    def clear_requests(self) -> None:
+        """Forget all requested records."""
+        self._execute("DELETE FROM requested")
+
+    # --- the traces of an undo
+
+    def store_traces(self, traces: Iterable[tuple[RID, RecordTrace]]) -> None:
+        """Add traces, or replace them."""
+        rows = ((_pack_id(rid), pickle.dumps(trace)) for rid, trace in traces)
+        self._execute_many("INSERT OR REPLACE INTO traces VALUES (?, ?)", rows)
+
+    def find_trace(self, rid: RID) -> RecordTrace | None:
+        """Return the trace of a record."""
+        row = self._execute("SELECT trace FROM traces WHERE id = ?", (_pack_id(rid),)).fetchone()
+        return None if row is None else _unpickle(row[0])
+
+    def read_traces(self) -> Iterator[tuple[RID, RecordTrace]]:
+        """Yield all traces."""
+        return ((_unpack_id(key), _unpickle(trace)) for key, trace in self._execute("SELECT * FROM traces"))
+
+    # --- the writes since an unfinished recovery began
+
+    def add_later_writes(self, writes: Iterable[RawWatchedRecord]) -> None:
+        """Add writes, in the order of the log."""
+        for write in writes:
+            old_version = write.version - 1 if write.action in ("update", "link") else None
+            self._execute(
+                "INSERT INTO later_writes VALUES (?1, ?2, ?3) ON CONFLICT (id) DO UPDATE SET is_deleted = ?3",
+                (_pack_id(write.rid), old_version, write.action == "delete"),
+            )
+
+    def find_later_writes(self, rid: RID) -> LaterWrites:
+        """Return what these writes tell about a record."""
+        row = self._execute("SELECT * FROM later_writes WHERE id = ?", (_pack_id(rid),)).fetchone()
+        return LaterWrites() if row is None else LaterWrites(row[1], bool(row[2]))
+
+    # --- tasks
+
+    def add_record_tasks(self, records: Iterable[tuple[RecordTask, int, Stage]]) -> None:
+        """Add records, each with its depth and its stage."""
+        self._execute_many(
+            "INSERT OR IGNORE INTO record_tasks VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            (
+                (*_pack_record(record), selected, reversal and pickle.dumps(reversal), depth, int(stage))
+                for (record, selected, reversal), depth, stage in records
+            ),
+        )
+
+    def add_link_tasks(self, links: Iterable[LinkTask]) -> None:
+        """Add links of bags."""
+        rows = ((*_pack_link(link), link.times, link.at_most) for link in links)
+        self._execute_many("INSERT OR IGNORE INTO links VALUES (?, ?, ?, ?, ?, 0)", rows)
+
+    def find_old_record(self, rid: RID) -> RawRecord | None:
+        """Return the old state of a record."""
+        row = self._execute(
+            "SELECT id, version, kind, body FROM record_tasks WHERE id = ?", (_pack_id(rid),)
+        ).fetchone()
+        return None if row is None else _unpack_record(*row)
+
+    def find_task(self, rid: RID) -> RecordTask | None:
+        """Return the task for a record."""
+        row = self._execute("SELECT * FROM record_tasks WHERE id = ?", (_pack_id(rid),)).fetchone()
+        return None if row is None else _unpack_record_task(row)
+
+    def count_record_tasks(self, *, only_selected: bool = False) -> int:
+        """Return the number of record tasks."""
+        return self._count("SELECT count(*) FROM record_tasks WHERE selected >= ?", only_selected)
+
+    def list_task_clusters(self) -> set[int]:
+        """Return the record clusters with record tasks."""
+        return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM record_tasks")}
+
+    def read_record_tasks(self, depth: int, stage: Stage) -> Iterator[list[RecordTask]]:
+        """Yield the record tasks of one depth and stage in batches."""
+        rows = self._execute(
+            "SELECT * FROM record_tasks WHERE stage = ? AND depth = ? ORDER BY id", (int(stage), depth)
+        )
+        return batch_items(map(_unpack_record_task, rows), measure_task_bytes)
+
+    def read_tasks(self) -> Iterator[Sequence[PartTask]]:
+        """Yield all tasks in batches, in the order that the planner needs."""
+        for stage in Stage:
+            if stage is Stage.LINKS:
+                yield from batch_items(map(_unpack_link, self._execute("SELECT * FROM links")))
+            else:
+                rows = self._execute("SELECT * FROM record_tasks WHERE stage = ? ORDER BY depth, id", (int(stage),))
+                yield from batch_items(map(_unpack_record_task, rows), measure_task_bytes)
+
+    def mark_needed(self, tasks: Sequence[PartTask], *, needed: bool) -> None:
+        """Note whether some tasks need a write. This is allowed while they are being read."""
+        ids = ((_pack_id(task.record.rid),) for task in tasks if isinstance(task, RecordTask))
+        if needed:
+            self._execute_many("INSERT OR IGNORE INTO needed SELECT id, stage, 0 FROM record_tasks WHERE id = ?", ids)
+        else:
+            self._execute_many("DELETE FROM needed WHERE id = ?", ids)
+        links = ((needed, *_pack_link(task)) for task in tasks if isinstance(task, LinkTask))
+        self._execute_many("UPDATE links SET needed = ? WHERE (vertex, bag, target) = (?, ?, ?)", links)
+
+    def count_needed(self) -> int:
+        """Return the number of tasks that need a write."""
+        return self._count("SELECT (SELECT count(*) FROM needed) + (SELECT count(*) FROM links WHERE needed)")
+
+    def set_write_order(self, groups: Iterable[Iterable[RID]]) -> None:
+        """Let some records be written in this order, after the others. The records of a group share a write."""
+        self._execute("UPDATE needed SET turn = 0 WHERE turn")
+        self._execute_many(
+            "UPDATE needed SET turn = ? WHERE id = ?",
+            ((turn, _pack_id(rid)) for turn, group in enumerate(groups, 1) for rid in group),
+        )
+
+    def read_needed_tasks(self) -> Iterator[Sequence[Sequence[PartTask]]]:
+        """Yield the tasks that need a write, in order. Each batch has groups, whose tasks must share a write."""
+        yield from self._read_needed_records(Stage.EDGE_DELETIONS, Stage.EDGES)
+        links = self._execute("SELECT * FROM links WHERE needed")
+        yield from batch_items([_unpack_link(row)] for row in links)
+        yield from self._read_needed_records(Stage.VERTEX_DELETIONS, Stage.VERTEX_DELETIONS)
+
+    def _read_needed_records(self, first: Stage, last: Stage) -> Iterator[Sequence[Sequence[PartTask]]]:
+        # CROSS JOIN makes SQLite follow the index, so that it sorts no bodies.
+        rows = self._execute(
+            "SELECT record_tasks.*, turn FROM needed CROSS JOIN record_tasks USING (id)"
+            " WHERE needed.stage BETWEEN ? AND ? ORDER BY needed.stage, turn, needed.id",
+            (int(first), int(last)),
+        )
+        groups: Iterator[list[PartTask]] = (
+            list(map(_unpack_record_task, group)) for _, group in groupby(rows, key=lambda row: row[-1] or row[0])
+        )
+        return batch_items(groups, lambda group: sum(map(measure_task_bytes, group)))
+
+    # --- changes
+
+    def add_to_draft(self, plan: WritePlan) -> None:
+        """Add the changes and notes of a write. A record keeps its first old state, and a relink hides no action."""
+        self._execute_many(
+            "INSERT INTO changes VALUES (?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE SET body = excluded.body,"
+            " action = CASE excluded.action WHEN ? THEN action ELSE excluded.action END",
+            ((*_pack_change(change), RECORD_ACTION_RELINK) for change in plan.changes),
+        )
+        self.add_notes(plan.notes, is_draft=True)
+
+    def add_written(self, plan: WritePlan) -> None:
+        """Note a write that the cluster has applied."""
+        self._execute_many(
+            "INSERT INTO written VALUES (?1, ?2) ON CONFLICT (id) DO UPDATE SET action = ?2 WHERE ?3",
+            ((_pack_id(rid), action, action != RECORD_ACTION_RELINK) for rid, action, _, _ in plan.changes),
+        )
+        self.add_notes(plan.notes)
+
+    def add_notes(self, notes: Iterable[PlanNote], *, is_draft: bool = False) -> None:
+        """Add notes. A record keeps its first note for each action."""
+        rows = ((_pack_id(rid), action, detail[:_DETAIL_CHARACTERS], is_draft) for rid, action, detail in notes)
+        self._execute_many("INSERT OR IGNORE INTO notes VALUES (?, ?, ?, ?)", rows)
+
+    def clear_draft(self, *, keep_notes: bool = False) -> None:
+        """Forget the changes of the draft, their keys, and its notes. Notes that are kept stay for good."""
+        self._execute("DELETE FROM changes")
+        self._execute("DELETE FROM unique_keys")
+        self._execute("UPDATE notes SET is_draft = 0" if keep_notes else "DELETE FROM notes WHERE is_draft")
+
+    def get_action(self, rid: RID) -> RecordAction.ValueType:
+        """Return what the draft does with one of its records."""
+        (action,) = self._execute("SELECT action FROM changes WHERE id = ?", (_pack_id(rid),)).fetchone()
+        return RecordAction.ValueType(action)
+
+    def read_changed_records(self, ids: Iterable[RID]) -> Iterator[tuple[RID, RawRecord | None]]:
+        """Yield the new states of the records among `ids` that have a change. None: the record is deleted."""
+        for keys in batch_items((_pack_id(rid) for rid in ids), max_count=_IDS_PER_QUERY):
+            query = f"SELECT id, version, kind, body FROM changes WHERE id IN ({','.join('?' * len(keys))})"  # noqa: S608
+            for row in self._execute(query, keys):
+                yield _unpack_id(row[0]), None if row[3] is None else _unpack_record(*row)
+
+    def read_changes(self) -> Iterator[list[PlannedChange]]:
+        """Yield all changes in batches, in the order of their ids."""
+        changes = (
+            PlannedChange(
+                _unpack_id(key),
+                action,
+                None if old_body is None else _unpack_record(key, old_version, kind, old_body),
+                None if body is None else _unpack_record(key, version, kind, body),
+            )
+            for key, version, kind, body, action, old_version, old_body in self._execute(
+                "SELECT * FROM changes ORDER BY id"
+            )
+        )
+        return batch_items(
+            changes, lambda change: change.size_bytes + len(change.before.body if change.before else b"")
+        )
+
+    def count_changes(self, *, written: bool) -> Counter[RecordAction.ValueType]:
+        """Return the number of changed records by action: in the cluster, or in the draft."""
+        query = f"SELECT action, count(*) FROM {'written' if written else 'changes'} GROUP BY action"  # noqa: S608
+        return Counter(dict(self._execute(query)))
+
+    def list_changed_clusters(self) -> set[int]:
+        """Return the record clusters with changes."""
+        return {int.from_bytes(key) for (key,) in self._execute("SELECT DISTINCT substr(id, 1, 2) FROM changes")}
+
+    def read_notes(self, action: RecordAction.ValueType) -> Iterator[PlanNote]:
+        """Yield the notes with one action, in the order of their ids."""
+        rows = self._execute("SELECT id, detail FROM notes WHERE action = ? ORDER BY id", (action,))
+        return (PlanNote(_unpack_id(key), action, detail) for key, detail in rows)
+
+    def count_notes(self) -> Counter[RecordAction.ValueType]:
+        """Return the number of notes by action."""
+        return Counter(dict(self._execute("SELECT action, count(*) FROM notes GROUP BY action")))
+
+    # --- unique keys
+
+    def add_unique_keys(self, rid: RID, index_name: str, keys: Iterable[bytes], *, claimed: bool) -> None:
+        """Note keys that a record gets or loses."""
+        rows = ((key, claimed, _pack_id(rid), index_name) for key in keys)
+        self._execute_many("INSERT INTO unique_keys VALUES (?, ?, ?, ?)", rows)
+
+    def read_key_rivals(self) -> Iterator[tuple[str, RID, RID]]:
+        """Yield an index, a record, and the newest record that gets the same key."""
+        rows = self._execute(
+            "SELECT index_name, id, last_id FROM (SELECT key, max(id) AS last_id FROM unique_keys WHERE is_claimed"
+            " GROUP BY key HAVING count(*) > 1) JOIN unique_keys USING (key) WHERE is_claimed AND id < last_id"
+        )
+        return ((index_name, _unpack_id(key), _unpack_id(other_key)) for index_name, key, other_key in rows)
+
+    def read_key_handovers(self) -> Iterator[tuple[RID, RID]]:
+        """Yield each record that gets a key, with the record that loses it."""
+        rows = self._execute(
+            "SELECT new.id, old.id FROM unique_keys new JOIN unique_keys old USING (key)"
+            " WHERE new.is_claimed AND NOT old.is_claimed"
+        )
+        return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
+
+    def list_key_takers(self, giver: RID, index_name: str) -> list[RID]:
+        """Return the records that get the keys which a record loses in an index."""
+        rows = self._execute(
+            "SELECT new.id FROM unique_keys old CROSS JOIN unique_keys new USING (key)"
+            " WHERE old.id = ? AND old.index_name = ? AND NOT old.is_claimed AND new.is_claimed",
+            (_pack_id(giver), index_name),
+        )
+        return [_unpack_id(key) for (key,) in rows]
+
+    def read_late_handovers(self) -> Iterator[tuple[RID, RID]]:
+        """Yield the handovers whose key becomes free only in a later stage."""
+        rows = self._execute(
+            "SELECT new.id, old.id FROM unique_keys new JOIN unique_keys old USING (key)"
+            " JOIN needed taker ON taker.id = new.id JOIN needed giver ON giver.id = old.id"
+            " WHERE new.is_claimed AND NOT old.is_claimed AND giver.stage > taker.stage"
+        )
+        return ((_unpack_id(new_key), _unpack_id(old_key)) for new_key, old_key in rows)
+
+    def read_new_keys(self) -> Iterator[tuple[str, list[tuple[bytes, RID]]]]:
+        """Yield the keys that a record gets and no changed record loses, in batches of one index."""
+        rows = self._execute("SELECT index_name, key, min(id) FROM unique_keys GROUP BY key HAVING min(is_claimed)")
+        for index_name, index_rows in groupby(rows, key=lambda row: row[0]):
+            # As JSON, a key can be six times as long.
+            for claims in batch_items(
+                ((key, _unpack_id(rid)) for _, key, rid in index_rows), lambda claim: 8 * len(claim[0])
+            ):
+                yield index_name, claims
+
+    def _count(self, query: str, *values: object) -> int:
+        return int(self._execute(query, values).fetchone()[0])
+
+
+def batch_items(
+    items: Iterable[Item], measure_bytes: Callable[[Item], int] = lambda _: 0, *, max_count: int = 0
+) -> Iterator[list[Item]]:
+    """Yield items in batches of the size of one step, or of `max_count` items."""
+    batch: list[Item] = []
+    size_bytes = 0
+    for item in items:
+        batch.append(item)
+        size_bytes += measure_bytes(item)
+        if len(batch) >= (max_count or RECOVERY_STEP_RECORDS) or size_bytes >= RECOVERY_STEP_BYTES:
+            yield batch
+            batch, size_bytes = [], 0
+    if batch:
+        yield batch
+
+
+def measure_task_bytes(task: PartTask) -> int:
+    """Return the size of the bodies that a task holds."""
+    if isinstance(task, LinkTask):
+        return 0
+    return len(task.record.body) + (len(task.reversal.latest.body) if task.reversal else 0)
+
+
+def _pack_id(rid: RID) -> bytes:
+    return _ID.pack(*rid.parts)
+
+
+def _unpack_id(key: bytes) -> RID:
+    return RID(*_ID.unpack(key))
+
+
+def _pack_record(record: RawRecord) -> tuple[bytes, int, int, bytes]:
+    return _pack_id(record.rid), record.version, int(record.kind), record.body
+
+
+def _unpack_record(key: bytes, version: int, kind: int, body: bytes) -> RawRecord:
+    return RawRecord(_unpack_id(key), version, RecordKind(kind), body)
+
+
+def _pack_change(change: PlannedChange) -> tuple[object, ...]:
+    rid, action, before, after = change
+    old_state = (None, None) if before is None else (before.version, before.body)
+    if after is not None:
+        return *_pack_record(after), action, *old_state
+    return _pack_id(rid), None, before and int(before.kind), None, action, *old_state
+
+
+def _unpickle(data: bytes) -> Any:
+    # Only this process has written the file.
+    return pickle.loads(data)  # noqa: S301
+
+
+def _unpack_record_task(row: tuple[Any, ...]) -> RecordTask:
+    return RecordTask(_unpack_record(*row[:4]), bool(row[4]), row[5] and _unpickle(row[5]))
+
+
+def _pack_link(link: LinkTask) -> tuple[bytes, str, bytes]:
+    return _pack_id(link.vertex), link.bag, _pack_id(link.target)
+
+
+def _unpack_link(row: tuple[Any, ...]) -> LinkTask:
+    return LinkTask(_unpack_id(row[0]), row[1], _unpack_id(row[2]), row[3], bool(row[4]))

@@ -1,0 +1,382 @@
+"""Does the tasks of a worksheet: first as a draft, which changes nothing, and then in the cluster.
+
+Both run the same planner on the same tasks, so a dry run equals what is then done. Each write is planned from records
+that were read just before it, and expects their versions. If another client was faster, the write is planned again,
+and smaller unless the recovery is atomic. If the nodes refuse it for a new reason, the rest needs a new draft.
+
+A popular vertex may get new edges faster than a write can be planned. So once a vertex has changed between two
+attempts, the nodes merge the planned difference into it, and its version is not expected: see docs/decisions/0199.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from itertools import chain
+
+from quiesce import reasons
+from quiesce.client import AsyncClient
+from quiesce.client.watch import RawWatchEvent
+from quiesce.errors import (
+    BatchTooLarge,
+    ChangesTrimmed,
+    ConstraintViolated,
+    DuplicateKey,
+    EdgeFieldChanged,
+    InvalidDocument,
+    InvalidEdge,
+    QuiesceError,
+    ReadTooLarge,
+    StaleVersion,
+    UnknownClass,
+    UnknownRecord,
+    is_error,
+    suppress_errors,
+)
+from quiesce.limits import BATCH_BYTES, BATCH_OPERATIONS, GET_IDS, RECOVERY_STEP_RECORDS
+from quiesce.records import RID, LinkBag, RawRecord, RecordKind, delete, expect
+from quiesce.records.changes import ChangePosition, WatchToken
+from quiesce.v1 import records_pb2
+from quiesce.v1.recovery_job_pb2 import ON_CONFLICT_OVERWRITE, RECORD_ACTION_CONFLICT, RECORD_ACTION_RELINK
+from quiesce_core.base.failpoints import hit_failpoint
+from quiesce_core.recovery.attempt import RecoveryAttempt
+from quiesce_core.recovery.planning import PartTask, PlanRules, WritePlan, list_ids_to_read, plan_write
+from quiesce_core.recovery.vertices import MutableVertex, build_link_merge
+from quiesce_core.recovery.worksheet import Worksheet, batch_items, measure_task_bytes
+from quiesce_core.schema.compiled_schema import CompiledSchema
+from quiesce_core.schema.write_budget import WriteBudget
+
+# The tasks of one group share a write.
+TaskGroups = Sequence[Sequence[PartTask]]
+# The live records that one write may be planned from. Decoded, they take several times as much memory.
+_MAX_READ_BYTES = 2 * BATCH_BYTES
+# Many links of bags may change few records. This limits their memory.
+MAX_ATOMIC_TASKS = 10 * BATCH_OPERATIONS
+_MAX_PAUSE_S = 0.2
+# More than an operation has in a request besides its body, and a record in the store.
+_OVERHEAD_BYTES = 128
+
+
+class DraftOutdatedError(Exception):
+    """A conflict has arisen since the draft. The write that has met it was not applied."""
+
+
+class LiveDatabase:
+    """The database in the cluster. `schema` is its definition at the time of the draft.
+
+    All writes have the id `statement_id`. So the history shows them as one statement, which can be undone. If
+    that statement is an undo, `undoes` has the statements that it reverts.
+    """
+
+    def __init__(
+        self, client: AsyncClient, schema: CompiledSchema, statement_id: int, undoes: Sequence[int] = ()
+    ) -> None:
+        self.client = client
+        self.schema = schema
+        self.statement_id = statement_id
+        self.highest_read_version = 0
+        self.last_read_index = 0
+        self._unrecorded_undoes = undoes
+
+    async def write(self, operations: Sequence[records_pb2.Operation]) -> None:
+        """Apply one write of the statement. Raises the errors of `AsyncDatabase.write`."""
+        await self.client.raw.write(
+            self.schema.name,
+            operations,
+            database_id=self.schema.id,
+            statement_id=self.statement_id,
+            undoes=self._unrecorded_undoes,
+        )
+        # The list may have 80 kB, and an undo of busy records takes thousands of small steps.
+        self._unrecorded_undoes = ()
+
+    async def refresh_schema(self) -> None:
+        """Read the definition again. Raises DatabaseReplaced if another database has the name now."""
+        schema = CompiledSchema(await self.client.raw.get_definition(self.schema.name))
+        if schema.id != self.schema.id:
+            raise reasons.database_replaced(database=schema.name)
+        self.schema = schema
+
+    async def read_records(self, ids: Iterable[RID]) -> AsyncGenerator[dict[RID, RawRecord]]:
+        """Yield the records that exist, in parts that fit into one answer."""
+        chunks = list(batch_items(sorted(ids), max_count=GET_IDS))
+        while chunks:
+            chunk = chunks.pop()
+            try:
+                response = await self.client.raw.get(self.schema.name, chunk)
+            except ReadTooLarge:
+                chunks += (chunk[: len(chunk) // 2], chunk[len(chunk) // 2 :])
+            else:
+                versions = (record.version for record in response.records)
+                self.highest_read_version = max([self.highest_read_version, *versions])
+                self.last_read_index = response.index
+                yield {record.rid: record for record in map(RawRecord.from_proto, response.records)}
+
+    async def find_missing(self, ids: Iterable[RID]) -> set[RID]:
+        """Return the ids without a record."""
+        missing = set(ids)
+        async for records in self.read_records(missing):
+            missing.difference_update(records)
+        return missing
+
+    async def read_events(self, after_index: int) -> AsyncGenerator[RawWatchEvent]:
+        """Yield the transactions from a log index up to now, as far as the change log has them."""
+        with suppress_errors(reasons.change_log_off, ChangesTrimmed):
+            async with contextlib.aclosing(self.client.raw.watch(self.schema.name)) as events:
+                end = (await anext(events)).token
+            after = WatchToken(end.cluster_id, ChangePosition(after_index))
+            async with contextlib.aclosing(self.client.raw.watch(self.schema.name, after=after)) as events:
+                async for event in events:
+                    yield event
+                    if event.token.position >= end.position:
+                        return
+
+
+class PartWriter:
+    """Plans and applies the writes of a recovery.
+
+    A record that is put back gets a version that is at least `version_jump` above that of the old record.
+    """
+
+    def __init__(
+        self, live: LiveDatabase, sheet: Worksheet, rules: PlanRules, attempt: RecoveryAttempt, *, version_jump: int
+    ) -> None:
+        self._live = live
+        self._sheet = sheet
+        self._rules = rules
+        self._attempt = attempt
+        self._version_jump = version_jump
+        self.has_begun = False
+        # The versions of the vertices in the last write, if it has failed.
+        self._attempted_versions: dict[RID, int] = {}
+        self._busy_vertices: set[RID] = set()
+
+    async def draft_changes(self) -> None:
+        """Replace the draft, and mark the tasks that need a write. After `write_changes`, draft only what is left."""
+        self._sheet.clear_draft()
+        batches = self._sheet.read_tasks()
+        if self.has_begun:
+            batches = (list(chain.from_iterable(groups)) for groups in self._sheet.read_needed_tasks())
+        done, total = 0, self._sheet.count_record_tasks()
+        for tasks in batches:
+            self._attempt.report_progress("compare", min(done, total), total)
+            await self._draft_tasks(tasks)
+            done += len(tasks)
+
+    async def _draft_tasks(self, tasks: Sequence[PartTask]) -> None:
+        try:
+            plan = await self._plan_write(tasks, on_draft=True)
+        except BatchTooLarge:
+            if len(tasks) == 1:
+                raise
+        else:
+            self._sheet.add_to_draft(plan)
+            if not self.has_begun:
+                self._sheet.mark_needed(tasks, needed=False)
+                self._sheet.mark_needed(plan.effective_tasks, needed=True)
+            return
+        await self._draft_tasks(tasks[: len(tasks) // 2])
+        await self._draft_tasks(tasks[len(tasks) // 2 :])
+
+    async def fits_one_write(self, schema: CompiledSchema) -> bool:
+        """Return whether one write can hold all changes of the draft. `schema` has the classes that they need."""
+        if self._sheet.count_needed() > MAX_ATOMIC_TASKS:
+            return False
+        tasks: list[PartTask] = []
+        size_bytes = 0
+        for groups in self._sheet.read_needed_tasks():
+            tasks += (batch := list(chain.from_iterable(groups)))
+            size_bytes += sum(map(measure_task_bytes, batch))
+            if size_bytes > _MAX_READ_BYTES:
+                return False
+        try:
+            _check_budget(await self._plan_write(tasks, on_draft=False), schema)
+        except (BatchTooLarge, InvalidDocument):
+            return False
+        return True
+
+    async def write_changes(self, *, atomic: bool, max_attempts: int) -> None:
+        """Do the needed tasks in the cluster, and note in the worksheet what was written.
+
+        Raises:
+            RecoveryContended: other clients were faster `max_attempts` times, in a write that cannot get smaller.
+            DraftOutdatedError: a conflict has arisen.
+        """
+        self._sheet.clear_draft(keep_notes=True)
+        self.has_begun = True
+        batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
+        done, total = 0, self._sheet.count_needed()
+        if atomic and total:
+            batches = [[[task for groups in batches for group in groups for task in group]]]
+        max_groups, failures = RECOVERY_STEP_RECORDS, 0
+        for groups in map(list, batches):
+            while step := groups[:max_groups]:
+                self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
+                try:
+                    await self._write_tasks(list(chain.from_iterable(step)), atomic=atomic)
+                except BatchTooLarge:
+                    if atomic and self._busy_vertices:
+                        detail = f"{min(self._busy_vertices)} has changed, and merging needs more than one write"
+                        raise reasons.atomic_write_contended(detail=detail) from None
+                    if len(step) == 1:
+                        raise
+                    max_groups = len(step) // 2
+                except (StaleVersion, UnknownRecord) as error:
+                    if len(step) == 1 and (failures := failures + 1) == max_attempts:
+                        detail = f"{error.fields['rid']} changed during the last of {failures} attempts"
+                        raise (reasons.atomic_write_contended if atomic else reasons.recovery_contended)(
+                            detail=detail
+                        ) from None
+                    # Other clients hit a smaller write less often.
+                    max_groups = max(len(step) // 2, 1)
+                    await asyncio.sleep(random.uniform(0, min(0.01 * failures, _MAX_PAUSE_S)))  # noqa: S311
+                else:
+                    del groups[: len(step)]
+                    done += sum(map(len, step))
+                    max_groups, failures = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS), 0
+
+    async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool) -> None:
+        await self._attempt.check_ownership()
+        plan = await self._plan_write(tasks, on_draft=False)
+        if any(note.action == RECORD_ACTION_CONFLICT for note in plan.notes):
+            raise DraftOutdatedError
+        # After an atomic write, only a takeover that overwrites would touch the records again.
+        needs_floor = not atomic or self._rules.on_conflict == ON_CONFLICT_OVERWRITE
+        await self._apply_plan(plan, self._attempt.version_floor if needs_floor else 0)
+        self._sheet.add_written(plan)
+        self._sheet.mark_needed(tasks, needed=False)
+
+    async def _apply_plan(self, plan: WritePlan, version_floor: int) -> None:
+        if not plan.changes:
+            return
+        self._note_busy_vertices(plan)
+        operations = [
+            expect(record.rid, version=None if record.rid in self._busy_vertices else record.version)
+            for record in plan.expected
+        ]
+        for rid, action, before, after in plan.changes:
+            if after is None:
+                # The plan contains the changes of the vertices too, so the node must not add its own.
+                deletion = delete(rid, expected_version=before.version if before else None)
+                deletion.delete.unsafe = True
+                operations.append(deletion)
+                continue
+            put = records_pb2.Put(
+                cluster=after.rid.cluster,
+                position=after.rid.position,
+                kind=records_pb2.RecordKind.ValueType(after.kind),
+                body=after.body,
+                expected_version=0 if before is None else before.version,
+                min_version=max(
+                    after.version + self._version_jump if before is None else 0,
+                    0 if action == RECORD_ACTION_RELINK else version_floor,
+                ),
+            )
+            if before is not None and rid in self._busy_vertices:
+                self._convert_to_merge(put, before, after, only_links=action == RECORD_ACTION_RELINK)
+            operations.append(records_pb2.Operation(put=put))
+        hit_failpoint("recovery.part.write.before")
+        try:
+            await self._live.write(operations)
+        except QuiesceError as error:
+            if not is_error(
+                error,
+                DuplicateKey,
+                ConstraintViolated,
+                InvalidDocument,
+                InvalidEdge,
+                EdgeFieldChanged,
+                UnknownClass,
+                reasons.unknown_record_cluster,
+            ):
+                raise
+            raise DraftOutdatedError from None
+        self._attempted_versions.clear()
+        hit_failpoint("recovery.part.write.after")
+
+    def _note_busy_vertices(self, plan: WritePlan) -> None:
+        records = (*plan.expected, *filter(None, (change.before for change in plan.changes)))
+        versions = {record.rid: record.version for record in records if self._rules.graph.is_vertex(record)}
+        self._busy_vertices.update(
+            rid for rid, version in versions.items() if self._attempted_versions.get(rid, version) != version
+        )
+        self._attempted_versions = versions
+
+    def _convert_to_merge(self, put: records_pb2.Put, before: RawRecord, after: RawRecord, *, only_links: bool) -> None:
+        """Let a put keep the edges that its vertex gains or loses meanwhile, if a merge can express the change."""
+        graph = self._rules.graph
+        old = MutableVertex(before, graph)
+        new = MutableVertex(after, graph)
+        plan = self._live.schema.get_cluster_plan(before.rid.cluster)
+        # The nodes do not know the classes that were dropped, so they recognize their edge fields only by the type.
+        has_known_bags = all(
+            bag_type is LinkBag or self._live.schema.names_edge_class(name) for name, bag_type in old.bag_types.items()
+        )
+        if plan is None or not plan.is_vertex or not has_known_bags or (merge := build_link_merge(old, new)) is None:
+            return
+        put.expected_version = 0
+        put.merge.CopyFrom(merge)
+        put.merge.expected_body = b"" if only_links else old.encode_without_bags(old)
+        put.body = b"" if only_links else new.encode_without_bags(old)
+
+    async def _plan_write(self, tasks: Sequence[PartTask], *, on_draft: bool) -> WritePlan:
+        """Read the records for some tasks, and plan their write. With `on_draft`, earlier drafts count as written.
+
+        Raises:
+            BatchTooLarge: the tasks do not fit into one write.
+        """
+        records: dict[RID, RawRecord] = {}
+        read_ids: set[RID] = set()
+        size_bytes = 0
+        while ids := list_ids_to_read(tasks, records, self._rules) - read_ids:
+            read_ids |= ids
+            async with contextlib.aclosing(self._read_records(ids, on_draft=on_draft)) as answers:
+                async for record in answers:
+                    records[record.rid] = record
+                    size_bytes += len(record.body)
+                    if size_bytes > _MAX_READ_BYTES:
+                        raise BatchTooLarge(size=size_bytes, unit="bytes to read", limit=_MAX_READ_BYTES)
+        plan = plan_write(tasks, records, self._rules)
+        if (count := len(plan.changes) + len(plan.expected)) > BATCH_OPERATIONS:
+            raise BatchTooLarge(size=count, unit="operations", limit=BATCH_OPERATIONS)
+        if (size_bytes := sum(change.size_bytes for change in plan.changes)) > BATCH_BYTES:
+            raise BatchTooLarge(size=size_bytes, unit="bytes", limit=BATCH_BYTES)
+        return plan
+
+    async def _read_records(self, ids: set[RID], *, on_draft: bool) -> AsyncGenerator[RawRecord]:
+        drafted_ids = set()
+        for rid, drafted in self._sheet.read_changed_records(ids) if on_draft else ():
+            drafted_ids.add(rid)
+            if drafted is not None:
+                yield drafted
+        async with contextlib.aclosing(self._live.read_records(ids - drafted_ids)) as answers:
+            async for records in answers:
+                for record in records.values():
+                    yield record
+
+
+def _check_budget(plan: WritePlan, schema: CompiledSchema) -> None:
+    """Pay for a write as the nodes do, or a little more.
+
+    Raises:
+        BatchTooLarge: it is above the budget of one write.
+        InvalidDocument: one of its records has too many index keys.
+    """
+    budget = WriteBudget(enforced=True)
+    operations = len(plan.changes) + len(plan.expected)
+    body_bytes = sum(len(change.after.body) for change in plan.changes if change.after is not None)
+    budget.pay_for_request(operations, body_bytes + operations * _OVERHEAD_BYTES)
+    for record in (*plan.expected, *filter(None, (change.before for change in plan.changes))):
+        budget.pay_for_stored_record(len(record.body) + _OVERHEAD_BYTES)
+    for rid, _, before, after in plan.changes:
+        if (class_plan := schema.get_cluster_plan(rid.cluster)) is None:
+            continue
+        budget.pay_for_class(class_plan.prices)
+        for record in filter(None, (before, after)):
+            if record.kind is RecordKind.DOCUMENT and class_plan.read_fields is not None:
+                values = budget.read_values(class_plan.read_fields, record.body)
+                if record is after:
+                    budget.pay_for_constraints(class_plan.prices, values)
+                budget.pay_for_keys(class_plan.prices, values, str(rid), stored_before=True)

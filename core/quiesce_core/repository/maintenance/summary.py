@@ -1,0 +1,229 @@
+"""Summaries of snapshots and of a whole repository, as commands show them, and the results of restore drills.
+
+The result of a drill is stored beside its snapshot. Format: docs/formats/repository.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from datetime import UTC, datetime
+
+import msgspec
+
+from quiesce.errors import DamagedObject, RepositoryUnusable
+from quiesce.text import clock_ms
+from quiesce.v1 import node_pb2, snapshots_pb2
+from quiesce.v1.recovery_target_pb2 import RecoveryTarget
+from quiesce.v1.snapshot_records_pb2 import ReadableSnapshot
+from quiesce_core.repository.archive.window import compute_window
+from quiesce_core.repository.maintenance.archive_upkeep import measure_archive_bytes
+from quiesce_core.repository.removal import read_pin_reasons
+from quiesce_core.repository.repository import Repository
+from quiesce_core.repository.snapshots.targets import find_point
+from quiesce_core.repository.storage import storage
+from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.snapshot.containers import MalformedObject, seal_json, unseal_json_as
+from quiesce_core.snapshot.manifest import Manifest, Time
+
+FORMAT_VERSION = 1
+
+
+class DrillError(msgspec.Struct, frozen=True):
+    """Why a snapshot did not pass a drill. docs/errors.md lists the reasons."""
+
+    reason: str
+    message: str
+
+
+class DrillRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """A restore drill of a snapshot. Times are Unix milliseconds on the coordinator's clock."""
+
+    drill_id: str
+    snapshot_id: str
+    content_id: str
+    # Whether the snapshot was restored and matched its manifest.
+    verified: bool
+    started_ms: Time
+    ended_ms: Time
+    # The duration of each step in milliseconds.
+    parts: dict[str, int]
+    records: int = 0
+    bytes_raw: int = 0
+    index_entries: int = 0
+    links: int = 0
+    dangling_links: int = 0
+    error: DrillError | None = None
+    software: str = ""
+    format: int = FORMAT_VERSION
+
+
+def put_drill_record(repository: Repository, record: DrillRecord) -> None:
+    """Store a drill record. It is no error to store it twice, because the answer to the first call may have been lost.
+
+    Raises:
+        RepositoryFull, RepositoryUnusable: the record was not stored.
+    """
+    name, data = (
+        storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id),
+        seal_json(record),
+    )
+    if not repository.objects.put_if_absent(name, data) and repository.objects.get(name) != data:
+        raise RepositoryUnusable(
+            repository=repository.location, detail=f"{name} already exists with a different content"
+        )
+    if record.verified:
+        repository.record_key_use(record.ended_ms)
+
+
+def read_verified_times(
+    repository: Repository, snapshot_ids: Iterable[str], on_damage: Callable[[DamagedObject], None] = lambda _: None
+) -> dict[str, int]:
+    """Return when each snapshot was verified, in Unix milliseconds, without snapshots whose latest drill failed.
+
+    `on_damage` is called for each record that cannot be read. The record before it is used instead.
+    """
+    names: defaultdict[str, list[str]] = defaultdict(list)
+    for info in repository.objects.list_objects(storage.DRILLS):
+        snapshot_id = storage.parse_drill_snapshot_id(info.name)
+        if snapshot_id is not None:
+            names[snapshot_id].append(info.name)
+    latest_records = (
+        (snapshot_id, _read_latest_drill(repository, names[snapshot_id], on_damage)) for snapshot_id in snapshot_ids
+    )
+    return {
+        snapshot_id: record.ended_ms for snapshot_id, record in latest_records if record is not None and record.verified
+    }
+
+
+def _read_latest_drill(
+    repository: Repository, names: list[str], on_damage: Callable[[DamagedObject], None]
+) -> DrillRecord | None:
+    # Each name begins with the time of its drill.
+    for name in sorted(names, reverse=True):
+        try:
+            record = unseal_json_as(DrillRecord, repository.objects.get(name), FORMAT_VERSION)
+        except FileNotFoundError:
+            continue
+        except DamagedObject as damage:
+            on_damage(damage)
+            continue
+        except MalformedObject as error:
+            on_damage(repository.build_damage_error(name, error))
+            continue
+        if name == storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id):
+            return record
+        on_damage(
+            repository.build_damage_error(name, f"it is the record of drill {record.drill_id} of {record.snapshot_id}")
+        )
+    return None
+
+
+def _format_timestamp(unix_ms: int) -> str:
+    timestamp = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    return f"{timestamp:%Y%m%dT%H%M%S}.{unix_ms % 1000:03}Z"
+
+
+def _build_summary(
+    manifest: Manifest, verified_ms: int, pin_reason: str, protection: Protection
+) -> snapshots_pb2.SnapshotSummary:
+    position, totals = manifest.log_position, manifest.totals
+    return snapshots_pb2.SnapshotSummary(
+        id=manifest.snapshot_id,
+        content_id=manifest.content_id,
+        log_position=node_pb2.CheckpointPosition(
+            term=position.term, index=position.index, time_ms=position.time_ms, epoch=position.epoch
+        ),
+        cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
+        node_id=manifest.node_id,
+        started_ms=manifest.started_ms,
+        ended_ms=manifest.ended_ms,
+        pages=totals.pages,
+        pages_uploaded=totals.pages_uploaded,
+        records=totals.records,
+        bytes_raw=totals.bytes_raw,
+        bytes_uploaded=totals.bytes_uploaded,
+        bytes_downloaded=totals.bytes_downloaded,
+        delta_pages=totals.delta_pages,
+        databases=[database.name for database in manifest.databases],
+        complete=manifest.complete,
+        verified_ms=verified_ms,
+        policy=manifest.policy,
+        pinned=pin_reason,
+        protection=protection.to_message(),
+    )
+
+
+def summarise_snapshots(
+    repository: Repository,
+    manifests: Sequence[Manifest],
+    on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None,
+) -> list[snapshots_pb2.SnapshotSummary]:
+    """Return the summaries of some snapshots of a repository."""
+    verified_ms_by_id = read_verified_times(
+        repository, [manifest.snapshot_id for manifest in manifests], on_damaged_drill
+    )
+    pin_reasons_by_id = read_pin_reasons(repository, clock_ms())
+    return [
+        _build_summary(
+            manifest,
+            verified_ms_by_id.get(manifest.snapshot_id, 0),
+            pin_reasons_by_id.get(manifest.snapshot_id, ""),
+            repository.protection,
+        )
+        for manifest in manifests
+    ]
+
+
+def read_snapshot_details(
+    repository: Repository,
+    snapshot_id: str,
+    source_cluster: str,
+    at: RecoveryTarget | None = None,
+    *,
+    with_window: bool,
+) -> snapshots_pb2.SnapshotDetails:
+    """Return the answer to a `GetSnapshotRequest` with these fields. Raises the errors of `find_point`."""
+    manifest, point = find_point(repository, snapshot_id, source_cluster, at)
+    return snapshots_pb2.SnapshotDetails(
+        summary=summarise_snapshots(repository, [manifest])[0],
+        manifest=repository.read_manifest_bytes(manifest.snapshot_id)[1],
+        point=point,
+        sole_base_end_ms=compute_window(repository).find_sole_base_end_ms(manifest) if with_window else 0,
+    )
+
+
+def summarise_for_reader(manifest: Manifest, may_read: Callable[[str], bool] | None = None) -> ReadableSnapshot:
+    """Return what a user may know about a snapshot. `may_read` selects the names of databases (default: all)."""
+    return ReadableSnapshot(
+        id=manifest.snapshot_id,
+        log_position=node_pb2.CheckpointPosition(**msgspec.structs.asdict(manifest.log_position)),
+        cluster_id=manifest.cluster_id,
+        cluster_name=manifest.cluster_name,
+        databases=filter(may_read, (database.name for database in manifest.databases)),
+        complete=manifest.complete,
+    )
+
+
+def summarise_all_snapshots(
+    repository: Repository, on_damaged_drill: Callable[[DamagedObject], None] = lambda _: None
+) -> list[snapshots_pb2.SnapshotSummary]:
+    """Return the summaries of all snapshots: first those with a damaged manifest, then the others, the oldest first."""
+    window = compute_window(repository)
+    summaries = summarise_snapshots(repository, window.manifests, on_damaged_drill)
+    for summary in summaries:
+        if summary.id in window.damaged_ids:
+            summary.damage = "it needs an object that is missing or damaged: see `quiesce repository check --help`"
+    damages = window.damaged_manifests.items()
+    return [
+        *(snapshots_pb2.SnapshotSummary(id=key, damage=error.fields["detail"]) for key, error in damages),
+        *summaries,
+    ]
+
+
+def measure_stored_bytes(repository: Repository) -> int:
+    """Return `stored_bytes` of a `CheckReport`. This lists objects, and reads only the headers of summaries."""
+    folders = storage.PACKS, storage.TABLES, storage.SNAPSHOTS
+    snapshot_bytes = sum(info.size for folder in folders for info in repository.objects.list_objects(folder))
+    return snapshot_bytes + measure_archive_bytes(repository)

@@ -1,0 +1,214 @@
+"""The schema of a database, compiled for writes.
+
+It is immutable: a change creates a new one (see quiesce_core.schema.changes). The names of classes are not
+case-sensitive.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Set
+from dataclasses import dataclass, field
+from functools import cached_property
+
+from quiesce import reasons
+from quiesce.indexing import IndexPlan, check_usable, is_updated_by_writes, plan_index
+from quiesce.records.schema import Schema
+from quiesce.records.types import ENGINE_CLUSTERS
+from quiesce.unicode import to_lower_case
+from quiesce.v1.databases_pb2 import ClassDefinition, Database, DatabaseState, IndexDefinition
+from quiesce_core.schema.bodies import FieldReader, make_field_reader
+from quiesce_core.schema.changes import collect_ancestors, measure_definition_bytes
+from quiesce_core.schema.constraints import Constraint, compile_constraints
+from quiesce_core.schema.write_budget import ClassPrices
+
+IMPORTING = DatabaseState.DATABASE_STATE_IMPORTING
+# The codes in `@fieldTypes` of the property types that can list edges.
+_LINK_TYPE_CODES = {"LINK": ord("x"), "LINKLIST": ord("z"), "LINKSET": ord("n"), "LINKBAG": ord("g")}
+_EDGE_FIELD_PREFIXES = ("out_", "in_")
+
+
+@dataclass(frozen=True, slots=True)
+class ClassPlan:
+    """The checks and index updates for writes into a class."""
+
+    name: str
+    abstract: bool
+    default_cluster: int | None
+    clusters: frozenset[int]
+    indexes: tuple[IndexPlan, ...]
+    constraints: tuple[Constraint, ...]
+    # Reads the fields that indexes and constraints need. None: they need no fields. Only indexes need all items.
+    read_fields: FieldReader | None
+    prices: ClassPrices
+    is_vertex: bool
+    # For an edge class: the fields that list its edges in the vertices `out` and `in`. Empty for other classes.
+    vertex_fields: tuple[str, ...]
+    # For a vertex class: the type codes of the properties that can list edges, by name.
+    link_types: dict[str, int]
+    # Whether an index or a constraint uses a field that is named like an edge field.
+    checks_edge_fields: bool
+    # The place of each field in the result of `read_fields`.
+    field_positions: dict[str, int] = field(default_factory=dict)
+
+    @property
+    def is_in_graph(self) -> bool:
+        """Whether the records of the class are vertices or edges."""
+        return self.is_vertex or bool(self.vertex_fields)
+
+
+class CompiledSchema(Schema):
+    """A schema with the plans for writes: which constraints to check, and which indexes to update."""
+
+    def __init__(self, definition: Database) -> None:
+        super().__init__(definition)
+        self.importing: bool = definition.state == IMPORTING
+        # The plans of the classes that were written since this version of the schema, by name.
+        self._plans: dict[str, ClassPlan] = {}
+        self._cluster_plans: dict[int, ClassPlan | None] = {}
+
+    @cached_property
+    def size(self) -> int:
+        """The size of the definition in bytes, including its regular expressions."""
+        return measure_definition_bytes(self.definition)
+
+    @cached_property
+    def digest(self) -> bytes:
+        """A hash of the definition, which includes the id of the database. It is never stored."""
+        return hashlib.sha256(self.definition.SerializeToString(deterministic=True)).digest()
+
+    @cached_property
+    def cluster_labels(self) -> dict[int, tuple[str, bool]]:
+        """The class name of each record cluster (empty: none), and whether an import fills it, by cluster id."""
+        names = {cluster: definition.name for cluster, definition in self.owners.items()}
+        return {cluster: (names.get(cluster, ""), self.is_cluster_importing(cluster)) for cluster in self.clusters}
+
+    @cached_property
+    def engine_clusters(self) -> frozenset[int]:
+        """The record clusters that OrientDB's engine uses. No export or import includes their records."""
+        return frozenset(
+            cluster.id for cluster in self.definition.clusters if to_lower_case(cluster.name) in ENGINE_CLUSTERS
+        )
+
+    @cached_property
+    def building_indexes(self) -> list[IndexDefinition]:
+        """The indexes that are being built."""
+        return [index for index in self.definition.indexes if is_updated_by_writes(index) and not index.maintained]
+
+    @cached_property
+    def dictionary_prefixes(self) -> frozenset[bytes]:
+        """How the keys begin of the DICTIONARY indexes that writes update."""
+        plans = (plan_index(self.id, index) for index in self.definition.indexes if is_updated_by_writes(index))
+        return frozenset(plan.prefix for plan in plans if plan.replaces_duplicates)
+
+    @cached_property
+    def _updated_indexes(self) -> dict[str, list[IndexDefinition]]:
+        """The indexes that writes update, by the lower-case name of their class."""
+        indexes: dict[str, list[IndexDefinition]] = {}
+        for index in filter(is_updated_by_writes, self.definition.indexes):
+            indexes.setdefault(to_lower_case(index.class_name), []).append(index)
+        return indexes
+
+    def group_clusters_by_indexed_class(self, clusters: Set[int]) -> dict[str, set[int]]:
+        """Return which of `clusters` the indexes of each class cover, by the lower-case name of the class."""
+        owners = {cluster: to_lower_case(self.owners[cluster].name) for cluster in clusters & self.owners.keys()}
+        ancestors = collect_ancestors(self.classes, owners.values())
+        groups: dict[str, set[int]] = {name: set() for name in self._updated_indexes}
+        for cluster, owner in owners.items():
+            for name in groups.keys() & {owner, *ancestors[owner]}:
+                groups[name].add(cluster)
+        return groups
+
+    def is_cluster_importing(self, cluster: int) -> bool:
+        """Whether an import is filling a record cluster.
+
+        The records keep their positions and versions, and readers do not see them yet.
+        """
+        record_cluster = self.clusters.get(cluster)
+        return self.importing or (record_cluster is not None and record_cluster.importing)
+
+    def check_cluster_exportable(self, cluster: int) -> None:
+        """Check that exports and imports include the records of a record cluster.
+
+        Raises:
+            EngineCluster: they do not, because OrientDB's engine uses the cluster.
+        """
+        if cluster in self.engine_clusters:
+            raise reasons.engine_cluster(cluster=cluster, name=self.clusters[cluster].name, database=self.name)
+
+    def get_queryable_index(self, name: str) -> IndexDefinition:
+        """Return an index that can be queried.
+
+        Raises:
+            UnknownIndex: there is no index with that name.
+            IndexNotBuilt: the index is being built, or its build has failed.
+            IndexNotMaintained: only the definition of the index is kept.
+        """
+        definition = self.get_index(name)
+        check_usable(definition)
+        return definition
+
+    def get_class_plan(self, class_name: str) -> ClassPlan:
+        """Return the plan for writes into a class. Plans are cached.
+
+        Raises:
+            UnknownClass: there is no class with that name.
+        """
+        plan = self._plans.get(class_name)
+        if plan is None:
+            # Cache only the declared spelling of the name, because requests may use many others.
+            name = self.get_class(class_name).name
+            plan = self._plans.get(name)
+            if plan is None:
+                plan = self._plans[name] = self._build_class_plan(self.list_class_and_superclasses(name))
+        return plan
+
+    def get_cluster_plan(self, cluster: int) -> ClassPlan | None:
+        """Return the plan for writes into a record cluster, or None if no class owns it.
+
+        The record cluster alone determines the indexes of a record, and whether a scan of a class finds it.
+
+        Raises:
+            UnknownRecordCluster: there is no record cluster with that id.
+        """
+        try:
+            return self._cluster_plans[cluster]
+        except KeyError:
+            self.get_cluster(cluster)
+            owner = self.owners.get(cluster)
+            plan = self._cluster_plans[cluster] = None if owner is None else self.get_class_plan(owner.name)
+            return plan
+
+    def _build_class_plan(self, lineage: list[ClassDefinition]) -> ClassPlan:
+        definition = lineage[0]
+        names = {to_lower_case(ancestor.name) for ancestor in lineage}
+        index_definitions = [index for name in names for index in self._updated_indexes.get(name, ())]
+        indexes = tuple(plan_index(self.id, index) for index in sorted(index_definitions, key=lambda index: index.id))
+        definition_bytes = sum(part.ByteSize() for part in (*lineage, *index_definitions))
+        constraints = () if self.importing else compile_constraints(lineage)
+        indexed_names = [name for index in indexes for name in index.names]
+        field_names = indexed_names + [constraint.name for constraint in constraints]
+        field_positions = {name: position for position, name in enumerate(dict.fromkeys(field_names))}
+        opaque_names = field_positions.keys() - indexed_names
+        is_vertex = "v" in names
+        label = "" if definition.name == "E" else definition.name
+        link_types = {
+            constraint.name: _LINK_TYPE_CODES[constraint.type]
+            for constraint in constraints
+            if is_vertex and constraint.name.startswith(_EDGE_FIELD_PREFIXES) and constraint.type in _LINK_TYPE_CODES
+        }
+        return ClassPlan(
+            name=definition.name,
+            abstract=definition.abstract,
+            default_cluster=definition.default_cluster_id if definition.HasField("default_cluster_id") else None,
+            clusters=frozenset(definition.cluster_ids),
+            indexes=indexes,
+            constraints=constraints,
+            read_fields=make_field_reader(list(field_positions), opaque_names) if field_positions else None,
+            prices=ClassPrices(definition_bytes, indexes, constraints, field_positions),
+            is_vertex=is_vertex,
+            vertex_fields=(f"out_{label}", f"in_{label}") if "e" in names else (),
+            link_types=link_types,
+            checks_edge_fields=any(name.startswith(_EDGE_FIELD_PREFIXES) for name in field_positions),
+            field_positions=field_positions,
+        )

@@ -1,0 +1,242 @@
+"""Computes the replicated membership after a command. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from quiesce import reasons
+from quiesce.addresses import MAX_NODE_ID, SUCCESSOR_ID_STEP, parse_node_address, to_client_address, to_internal_address
+from quiesce.errors import InvalidConfiguration, InvalidRequest, QuiesceError
+from quiesce.internal.v1.peer_pb2 import Membership, MembershipChange
+from quiesce.v1.node_pb2 import NodeReplacement
+
+MAX_VOTERS = 7
+# Includes learners.
+MAX_NODES = 9
+_MAX_ADDRESS_LENGTH = 300
+
+
+def list_voter_ids(membership: Membership) -> list[int]:
+    """Return the ids of the voters, in ascending order."""
+    return [node.node_id for node in membership.nodes if not node.learner]
+
+
+def list_learner_ids(membership: Membership) -> list[int]:
+    """Return the ids of the nodes that have no vote yet, in ascending order."""
+    return [node.node_id for node in membership.nodes if node.learner]
+
+
+def adopt_initial_members(membership: Membership | None, initial_members: Membership) -> Membership:
+    """Return the replicated membership. If there is none yet, return the initial members, all with a vote.
+
+    Raises:
+        InvalidRequest: there are no initial members or too many, or one has an invalid id or address.
+    """
+    if membership is not None:
+        return membership
+    nodes = [_build_validated_node(node.node_id, node.address) for node in initial_members.nodes]
+    ids = {node.node_id for node in nodes}
+    if not 0 < len(nodes) == len(ids) <= MAX_NODES:
+        raise InvalidRequest(
+            detail=f"a cluster needs 1 to {MAX_NODES} initial members with different ids; "
+            f"the request has {len(nodes)} members with {len(ids)} ids"
+        )
+    return _build_membership(nodes, Membership())
+
+
+def apply_change(membership: Membership | None, change: MembershipChange) -> Membership:
+    """Return the membership after one change.
+
+    Raises:
+        InvalidRequest: the change is empty or invalid.
+        NodeIdTaken, UnknownNode, MembershipChangeRefused: the change conflicts with the current members.
+    """
+    membership = _require_membership(membership)
+    changed = _change_members(membership, change)
+    if change.HasField("replacement") and find_replacement(membership, change.replacement.node_id) is None:
+        changed.replacements.append(change.replacement)
+    return changed
+
+
+def _change_members(membership: Membership, change: MembershipChange) -> Membership:
+    kind = change.WhichOneof("change")
+    if kind == "add":
+        return _add_learner(membership, change.add)
+    if kind == "promote":
+        return _promote_learner(membership, change.promote)
+    if kind == "remove":
+        return _remove_member(membership, change.remove)
+    raise InvalidRequest(detail="the change of the members is empty")
+
+
+def change_addresses(membership: Membership | None, request: Membership) -> Membership:
+    """Return the membership with new addresses. Either all are changed or none.
+
+    Raises:
+        InvalidRequest: an address is invalid, or the request has none.
+        UnknownNode, MembershipChangeRefused: a node is not a member, or two nodes would have the same address.
+    """
+    membership = _require_membership(membership)
+    if not request.nodes:
+        raise InvalidRequest(detail="the address is missing")
+    addresses = {node.node_id: node.address for node in membership.nodes}
+    for node in request.nodes:
+        _require_member(membership, node.node_id)
+        addresses[node.node_id] = _build_validated_node(node.node_id, node.address).address
+    return _build_membership(
+        (
+            Membership.Node(node_id=node.node_id, address=addresses[node.node_id], learner=node.learner)
+            for node in membership.nodes
+        ),
+        membership,
+    )
+
+
+def find_unused_node_id(membership: Membership | None) -> int:
+    """Return an id that no node of this cluster ever had.
+
+    Raises:
+        MembershipChangeRefused: the cluster has not recorded its members yet.
+    """
+    return 1 + max(_collect_used_ids(_require_membership(membership)))
+
+
+def find_replacement(membership: Membership, node_id: int) -> NodeReplacement | None:
+    """Return the recorded replacement of a node, or None."""
+    return next((replacement for replacement in membership.replacements if replacement.node_id == node_id), None)
+
+
+def plan_replacement(membership: Membership | None, node_id: int, address: str) -> list[MembershipChange]:
+    """Return the changes that remain to replace a node. An empty `address` stands for the address of the node.
+
+    Raises:
+        UnknownNode, InvalidRequest, MembershipChangeRefused: one of the changes would be refused.
+    """
+    membership = _require_membership(membership)
+    replacement = find_replacement(membership, node_id) or _choose_successor(membership, node_id, address)
+    if address and _build_validated_node(node_id, address).address != replacement.address:
+        raise reasons.membership_change_refused(
+            detail=f"node {node_id} already has a successor at {replacement.address}. To choose another address, "
+            f"run `quiesce nodes replace {replacement.successor_id} --address {address}`"
+        )
+    member_ids = [node.node_id for node in membership.nodes]
+    changes = []
+    if node_id in member_ids:
+        changes.append(MembershipChange(remove=node_id, replacement=replacement))
+    if replacement.successor_id not in (*member_ids, *membership.removed):
+        successor = Membership.Node(node_id=replacement.successor_id, address=replacement.address, learner=True)
+        changes.append(MembershipChange(add=successor, replacement=replacement))
+    # The node must not be removed if its successor cannot be added.
+    for change in changes:
+        membership = apply_change(membership, change)
+    return changes
+
+
+def _choose_successor(membership: Membership, node_id: int, address: str) -> NodeReplacement:
+    if node_id not in membership.removed:
+        member = _require_member(membership, node_id)
+        address = address or member.address
+    elif not address:
+        raise reasons.membership_change_refused(
+            detail=f"node {node_id} was removed, so its address is no longer known. Give it with --address"
+        )
+    used_ids = _collect_used_ids(membership)
+    successor_id = node_id
+    while successor_id in used_ids:
+        successor_id += SUCCESSOR_ID_STEP
+    successor = _build_validated_node(successor_id, address)
+    return NodeReplacement(node_id=node_id, successor_id=successor_id, address=successor.address)
+
+
+def _collect_used_ids(membership: Membership) -> set[int]:
+    successor_ids = (replacement.successor_id for replacement in membership.replacements)
+    return {*(node.node_id for node in membership.nodes), *membership.removed, *successor_ids}
+
+
+def build_unknown_node_error(membership: Membership, node_id: int) -> QuiesceError:
+    """Return the error for an id that no member has."""
+    return reasons.unknown_node(node_id=node_id, known=", ".join(str(node.node_id) for node in membership.nodes))
+
+
+def _add_learner(membership: Membership, new_node: Membership.Node) -> Membership:
+    node = _build_validated_node(new_node.node_id, new_node.address)
+    node.learner = True
+    if node.node_id in membership.removed:
+        raise reasons.node_id_taken(node_id=node.node_id, detail="a node with this id was removed")
+    for other in membership.nodes:
+        if other.node_id == node.node_id:
+            raise reasons.node_id_taken(node_id=node.node_id, detail=f"the member at {other.address} has this id")
+    if len(membership.nodes) >= MAX_NODES:
+        raise reasons.membership_change_refused(
+            detail=f"a cluster has {MAX_NODES} nodes at most, learners among them, "
+            f"and this one has {len(membership.nodes)}"
+        )
+    return _build_membership((*membership.nodes, node), membership)
+
+
+def _promote_learner(membership: Membership, node_id: int) -> Membership:
+    member = _require_member(membership, node_id)
+    if not member.learner:
+        raise reasons.membership_change_refused(detail=f"node {node_id} already has a vote")
+    voter_count = len(list_voter_ids(membership))
+    if voter_count >= MAX_VOTERS:
+        raise reasons.membership_change_refused(
+            detail=f"a cluster has {MAX_VOTERS} voting nodes at most, and this one has {voter_count}; "
+            f"node {node_id} stays a learner"
+        )
+    promoted = Membership.Node(node_id=node_id, address=member.address)
+    return _build_membership((promoted if node.node_id == node_id else node for node in membership.nodes), membership)
+
+
+def _remove_member(membership: Membership, node_id: int) -> Membership:
+    _require_member(membership, node_id)
+    if list_voter_ids(membership) == [node_id]:
+        raise reasons.membership_change_refused(detail=f"node {node_id} is the only voting node")
+    return _build_membership(
+        (node for node in membership.nodes if node.node_id != node_id), membership, removed_ids=[node_id]
+    )
+
+
+def _require_membership(membership: Membership | None) -> Membership:
+    if membership is None:
+        raise reasons.membership_change_refused(
+            detail="the cluster has not yet recorded its initial members; try again"
+        )
+    return membership
+
+
+def _require_member(membership: Membership, node_id: int) -> Membership.Node:
+    for node in membership.nodes:
+        if node.node_id == node_id:
+            return node
+    raise build_unknown_node_error(membership, node_id)
+
+
+def _build_validated_node(node_id: int, address: str) -> Membership.Node:
+    if not 1 <= node_id <= MAX_NODE_ID:
+        raise InvalidRequest(detail=f"{node_id} is not a node id; a node id is a whole number from 1")
+    if len(address) > _MAX_ADDRESS_LENGTH:
+        raise InvalidRequest(detail=f"an address has {len(address)} characters; the limit is {_MAX_ADDRESS_LENGTH}")
+    try:
+        parsed = parse_node_address(f"node {node_id}", address)
+    except InvalidConfiguration as error:
+        raise InvalidRequest(detail=error.fields["detail"]) from error
+    return Membership.Node(node_id=node_id, address=parsed)
+
+
+def _build_membership(
+    nodes: Iterable[Membership.Node], previous: Membership, removed_ids: Iterable[int] = ()
+) -> Membership:
+    """Return a membership in the order of the ids. Raises MembershipChangeRefused if two nodes share an address."""
+    by_address: dict[str, int] = {}
+    ordered = sorted(nodes, key=lambda node: node.node_id)
+    for node in ordered:
+        for address in (to_client_address(node.address), to_internal_address(node.address)):
+            other_id = by_address.setdefault(address, node.node_id)
+            if other_id != node.node_id:
+                raise reasons.membership_change_refused(
+                    detail=f"nodes {other_id} and {node.node_id} would have the same address, {address}"
+                )
+    return Membership(
+        nodes=ordered, removed=sorted([*previous.removed, *removed_ids]), replacements=previous.replacements
+    )

@@ -1,1 +1,0 @@
-"""Generated histories of backups, compared with a model. `make histories` runs 2,000, and `make test` a sample."""
