@@ -172,7 +172,7 @@ def _encode_empty_edge(class_name: str) -> bytes:
     return operation.SerializeToString()
 
 
-def _set_vertex_key(message: record_pb2.VertexKey, key: Key) -> None:
+def _set_vertex_key(message: records_pb2.VertexKey, key: Key) -> None:
     message.key = encode_key(key.values)
     try:
         message.index_name = key.index_name
