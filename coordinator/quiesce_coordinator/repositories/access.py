@@ -37,7 +37,6 @@ from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_coordinator.repositories.known_repositories import KnownRepositories
 from quiesce_coordinator.repositories.threads import BackgroundThreads, run_detached
-from quiesce_coordinator.repositories.waiting import MIN_REPORTED_OUTAGE_S, wait_for_repositories
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
@@ -69,6 +68,7 @@ from quiesce_core.repository.storage.protection import (
     format_init_command,
     needs_encryption,
 )
+from quiesce_core.repository.storage.waiting import MIN_REPORTED_OUTAGE_S, wait_for_repositories
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL

@@ -19,7 +19,6 @@ from quiesce import reasons
 from quiesce.limits import CHILD_MEMORY_BYTES, MEBIBYTE
 from quiesce.records.changes import ChangePosition, check_known_fields
 from quiesce.v1.change_pb2 import ApplyChangesRequest, ArchiveCursor, Change, WatchResponse
-from quiesce_coordinator.repositories.waiting import describe_outage, wait_for_repositories
 from quiesce_core.base.paths import resolve_shared_repository, strip_profile
 from quiesce_core.base.store_timeouts import RetryLimit
 from quiesce_core.daemon.child_protocol import Parent
@@ -28,6 +27,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ChangeFile
 from quiesce_core.repository.storage.protection import Protection
+from quiesce_core.repository.storage.waiting import describe_outage, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.containers import compute_digest
 

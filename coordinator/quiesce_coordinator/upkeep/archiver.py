@@ -27,7 +27,6 @@ from quiesce.records.changes import ChangePosition, WatchToken
 from quiesce.text import clock_ms
 from quiesce.v1.change_pb2 import Change, ChangeLogStatus, WatchResponse
 from quiesce_coordinator.cluster_state.change_log import fetch_log_end, has_diverged
-from quiesce_coordinator.repositories.waiting import describe_outage, wait_for_repositories
 from quiesce_coordinator.upkeep.archive_state import ArchiveProgress, ArchiverReport, ArchiverTask
 from quiesce_core.base import event_log
 from quiesce_core.base.failpoints import hit_failpoint
@@ -38,6 +37,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive.outline import summarize_full_groups
+from quiesce_core.repository.storage.waiting import describe_outage, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")

@@ -28,9 +28,9 @@ from quiesce_coordinator.policies.store import PolicyStore
 from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import Lane, Repositories, RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageChecker, LineageDecisions
-from quiesce_coordinator.repositories.waiting import describe_outage
 from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind, WorkResult
 from quiesce_core.base.event_log import warn_on_error
+from quiesce_core.repository.storage.waiting import describe_outage
 from quiesce_core.server.daemon_client import DaemonClient
 
 log = structlog.get_logger("upkeep")
