@@ -66,7 +66,7 @@ _ROLES = {
     " coordinator ": "coordinator",
     "quiesce_node.worker": "worker",
     "quiesce_node.index_build": "worker",
-    "restore_workers": "worker",
+    "process_pool": "worker",
 }
 _TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()
 _TEXT_BYTES = RECORD_BYTES - len(_TEMPLATE % (0, b""))

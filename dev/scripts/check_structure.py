@@ -31,8 +31,7 @@ THREAD_MODULES = {
     "nodes/quiesce_node/worker/heartbeat.py",
     "nodes/quiesce_node/worker/orders.py",
 }
-# Readers are forks of a worker, not children of a daemon.
-_DAEMON_PATH = re.compile(r"coordinator/|nodes/quiesce_node/(?!raft/|store/|worker/readers\.py)")
+_DAEMON_PATH = re.compile(r"coordinator/|nodes/quiesce_node/(?!raft/|store/)")
 _STARTS_PROCESS = re.compile(r"subprocess|multiprocessing|ProcessPoolExecutor|^os\.(fork|system|popen|exec|\w*spawn)")
 _CREATES_THREAD = re.compile(r"\b(Thread|Timer|ThreadPoolExecutor)$")
 # `_native` is the module of the Rust part.

@@ -84,7 +84,7 @@ from quiesce_node.offline.download_cache import DownloadCache
 from quiesce_node.raft import INDEX_STEP, initialise_log
 from quiesce_node.store import CheckpointReader, StoreLoader, keys
 from quiesce_node.store.loader import UnfitIndex
-from quiesce_node.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages
+from quiesce_node.store.restore_workers import PageSegment, RestoreWorkers, digest_record_pages, start_restore_workers
 from quiesce_node.worker.walk import compute_store_table
 
 _log = structlog.get_logger("restore")
@@ -236,7 +236,7 @@ def load_store(
     accounts = load.accounts if with_users else []
     max_workers = workers or min(count_usable_cores(), _MAX_DEFAULT_WORKERS)
     worker_count = min(max_workers, 1 + snapshot.totals.bytes_raw // BYTES_PER_WORKER)
-    with closing(RestoreWorkers(worker_count, load.report_progress)) as pool:
+    with start_restore_workers(worker_count, load.report_progress) as pool:
         loader = StoreLoader(data.store, manifest.source.next_database, pool)
         with closing(loader):
             loader.add_accounts(accounts)

@@ -95,7 +95,7 @@ class StoreLoader:
         # Further state, by its meta key.
         self._messages: dict[bytes, Account | Replication] = {}
         self._pages: set[bytes] = set()
-        self._workers = workers or RestoreWorkers()
+        self._workers = workers
         self._record_tables: list[Path] = []
         self._table_number = self._loaded_bytes = 0
 
@@ -157,9 +157,9 @@ class StoreLoader:
             table_segments = self._take_table_segments(database_id, cluster, chain([first], remaining))
             path = self._allocate_table_path()
             self._record_tables.append(path)
-            if self._workers.has_capacity():
+            if self._workers is not None and self._workers.has_capacity():
                 spool_segments(spool_path := path.with_suffix(".segments"), table_segments)
-                self._workers.submit(lambda _: None, write_spooled_table, path, key_prefix, spool_path)
+                self._workers.submit(partial(write_spooled_table, path, key_prefix, spool_path))
             else:
                 write_record_table(path, key_prefix, table_segments)
 
@@ -225,7 +225,8 @@ class StoreLoader:
                         schema, definition, get_owner_pages(database_id, definition.id), count_written_entries
                     )
         self._sorter.close()
-        self._workers.wait_for_results()
+        if self._workers is not None:
+            self._workers.wait_until_idle()
         if self._record_tables:
             self._engine.ingest_tables(RECORDS, self._record_tables)
         self._write_page_stamps(index)

@@ -1,39 +1,28 @@
-"""Processes that write and read back table files for a restore. Threads cannot: rocksdict holds the interpreter lock.
+"""The tasks that a restore runs in parallel: writing table files, and reading them back.
 
-The restoring process is a worker, too. It gives a task to another process if one has capacity, and does the task itself
-otherwise. Tasks and results go through a socket.
+The restoring process is a worker, too. It gives a task to the pool if the pool has capacity, and otherwise runs the
+task itself.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import struct
-import subprocess
-import sys
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
+from functools import cache, partial
 from itertools import islice
-from multiprocessing.connection import Connection, Pipe, wait
 from pathlib import Path
-from typing import Any, NamedTuple
 
 from quiesce import reasons
-from quiesce.errors import QuiesceError
 from quiesce_core._native import segment_rows
-from quiesce_core.base import parent_death
-from quiesce_core.base.allocator import keep_freed_memory
+from quiesce_core.daemon.process_pool import PoolProcessFailed, ProcessPool
 from quiesce_core.snapshot.containers import compute_digest
 from quiesce_core.snapshot.pages import SegmentRow, TableDatabase
 from quiesce_node.store.checkpoint_reader import CheckpointReader
 from quiesce_node.store.engine import write_table
 
-# With a second task in its queue, a process does not wait while the restoring process does a task itself.
-_QUEUED_TASKS = 2
 _TASK_PAGES = 16
-_TASK_TIMEOUT_S, _POLL_INTERVAL_S = 3600.0, 0.5
 # Page and length of a segment in a temporary file.
 _SPOOL_HEADER = struct.Struct(">QI")
 
@@ -41,103 +30,24 @@ _SPOOL_HEADER = struct.Struct(">QI")
 PageSegment = tuple[int, bytes]
 # The fields of a `SegmentRow` up to its length.
 _SegmentDigest = tuple[int, int, int, int, bytes, int, int]
+# A task is a function of this module with its arguments. Only the tasks that read have results.
+_RestoreTask = Callable[[], list[_SegmentDigest] | None]
+RestoreWorkers = ProcessPool[_RestoreTask, _SegmentDigest]
 
 
-class _WorkerProcess(NamedTuple):
-    process: subprocess.Popen[bytes]
-    connection: Connection
-    # What gets the result of each open task, the oldest first.
-    callbacks: deque[Callable[[Any], None]]
-
-
-class RestoreWorkers:
-    """`count` workers, of which the caller is one. The others end with `close`, or with the calling thread.
-
-    `on_wait` is called regularly during a wait, and may raise an error to stop it.
+@contextlib.contextmanager
+def start_restore_workers(count: int, on_wait: Callable[[], None]) -> Iterator[RestoreWorkers]:
+    """Provide `count` workers, of which the caller is one. `on_wait` is as in `ProcessPool`.
 
     Raises:
-        RestoreWorkerFailed: a process has ended, or does not answer. Any method may raise this, or the error of a task.
+        RestoreWorkerFailed: a process has ended, or does not answer.
     """
-
-    def __init__(self, count: int = 1, on_wait: Callable[[], None] = lambda: None) -> None:
-        self._on_wait = on_wait
-        self._processes: list[_WorkerProcess] = []
+    # A fork is not safe here, because the threads of gRPC and RocksDB may be running.
+    with contextlib.closing(ProcessPool(_run_task, count - 1, "spawn", on_wait=on_wait)) as workers:
         try:
-            self._processes.extend(_start_process() for _ in range(count - 1))
-        except OSError as error:
-            self.close()
-            raise reasons.restore_worker_failed(detail=f"cannot be started: {error}") from error
-
-    def has_capacity(self) -> bool:
-        """Pass on the results that have arrived. Return whether `submit` may be called."""
-        self._collect_results(0)
-        return any(len(worker.callbacks) < _QUEUED_TASKS for worker in self._processes)
-
-    def submit(self, on_result: Callable[[Any], None], task: Callable[..., object], *arguments: object) -> None:
-        """Let another process call `task`, a function of this module. A later call here passes on its result."""
-        worker = min(self._processes, key=lambda worker: len(worker.callbacks))
-        worker.callbacks.append(on_result)
-        # If the process has ended, the wait for its result says so.
-        with contextlib.suppress(ConnectionError):
-            worker.connection.send((task, arguments))
-
-    def wait_for_results(self) -> None:
-        """Wait until all tasks are done."""
-        deadline_s = time.monotonic() + _TASK_TIMEOUT_S
-        while any(worker.callbacks for worker in self._processes):
-            if time.monotonic() > deadline_s:
-                raise reasons.restore_worker_failed(detail=f"has not answered for {_TASK_TIMEOUT_S:.0f} s")
-            self._on_wait()
-            self._collect_results(_POLL_INTERVAL_S)
-
-    def close(self) -> None:
-        """End the processes. Afterwards they write no more files."""
-        while self._processes:
-            worker = self._processes.pop()
-            worker.process.kill()
-            worker.process.wait()
-            worker.connection.close()
-
-    def _collect_results(self, timeout_s: float) -> None:
-        busy = {worker.connection: worker for worker in self._processes if worker.callbacks}
-        ready = wait(list(busy), timeout_s) if busy else []
-        for connection, worker in busy.items():
-            if connection not in ready:
-                continue
-            try:
-                result, failure = connection.recv()
-            except (EOFError, OSError):
-                raise reasons.restore_worker_failed(detail=f"has ended with code {worker.process.wait()}") from None
-            if failure is not None:
-                raise reasons.build_error_from_reason(*failure)
-            worker.callbacks.popleft()(result)
-
-
-def _start_process() -> _WorkerProcess:
-    connection, other_end = Pipe()
-    launcher = (sys.executable, "-I", "-S", parent_death.__file__, str(os.getpid()))
-    with other_end:
-        process = subprocess.Popen(
-            [*launcher, sys.executable, "-P", "-c", f"import {__name__}; {__name__}.serve_tasks()"],
-            stdin=other_end.fileno(),
-            stdout=subprocess.DEVNULL,
-            # Ctrl-C in the terminal must only reach the restoring process.
-            start_new_session=True,
-        )
-    return _WorkerProcess(process, connection, deque())
-
-
-def serve_tasks() -> None:
-    """Do the tasks that arrive on the standard input, a socket, until it is closed."""
-    keep_freed_memory()
-    connection = Connection(sys.stdin.fileno())
-    with contextlib.suppress(EOFError, ConnectionError):
-        while True:
-            task, arguments = connection.recv()
-            try:
-                connection.send((task(*arguments), None))
-            except QuiesceError as error:
-                connection.send((None, (error.reason, dict(error.fields))))
+            yield workers
+        except PoolProcessFailed as failure:
+            raise reasons.restore_worker_failed(detail=failure.detail) from failure
 
 
 def digest_record_pages(
@@ -151,12 +61,13 @@ def digest_record_pages(
     `on_progress` gets the number of records so far.
 
     Raises:
-        DamagedStore, DiskFailed, RestoreWorkerFailed: the store cannot be read.
+        DamagedStore, DiskFailed, PoolProcessFailed: the store cannot be read.
     """
     rows: list[SegmentRow] = []
     record_count = 0
+    pending: deque[Iterator[_SegmentDigest]] = deque()
 
-    def add_rows(digests: list[_SegmentDigest]) -> None:
+    def add_rows(digests: Iterable[_SegmentDigest]) -> None:
         nonlocal record_count
         new_rows = [SegmentRow(*digest, 0, 0, 0, 0) for digest in digests]
         rows.extend(new_rows)
@@ -167,14 +78,23 @@ def digest_record_pages(
         stamps = reader.iter_page_stamps(database.id)
         while pages := list(islice(stamps, _TASK_PAGES)):
             if workers.has_capacity():
-                workers.submit(add_rows, _digest_stored_pages, reader.directory, number, database.id, pages)
+                task = partial(_digest_stored_pages, reader.directory, number, database.id, pages)
+                pending.append(workers.submit(task))
             else:
                 add_rows(_digest_pages(reader, number, database.id, pages))
-    workers.wait_for_results()
+            # A task this old has almost always finished, so reading its results rarely waits.
+            if len(pending) > 2 * workers.capacity:
+                add_rows(pending.popleft())
+    for digests in pending:
+        add_rows(digests)
     return rows
 
 
 # --- tasks
+
+
+def _run_task(task: _RestoreTask) -> list[_SegmentDigest]:
+    return task() or []
 
 
 def write_record_table(path: Path, key_prefix: bytes, segments: Iterable[PageSegment]) -> None:

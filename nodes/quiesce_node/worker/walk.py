@@ -22,6 +22,7 @@ from quiesce.v1.database_pb2 import Database
 from quiesce.v1.peer_pb2 import Account
 from quiesce_core._native import segment_checksum
 from quiesce_core.base.throttle import Throttle
+from quiesce_core.daemon.process_pool import ProcessPool
 from quiesce_core.snapshot.checksums import (
     RecordTally,
     Tallies,
@@ -42,7 +43,6 @@ from quiesce_core.snapshot.pages import (
 )
 from quiesce_node.worker.deltas import EncodedSegment, SignedBase, VersionReused
 from quiesce_node.worker.priority import yield_processor
-from quiesce_node.worker.readers import ReaderPool
 from quiesce_node.worker.reuse import BaseSnapshot, SegmentLocation
 
 # Each reader holds a segment in memory, and one process fills the packs for all of them.
@@ -181,7 +181,7 @@ class CheckpointWalk:
         )
 
     def visit_pages(self, databases: Sequence[Database], sink: SegmentSink) -> None:
-        """Pass every segment to `sink`. Raises the errors of `sink`, DamagedStore and ReaderDied."""
+        """Pass every segment to `sink`. Raises the errors of `sink`, DamagedStore and PoolProcessFailed."""
 
         def read_page(task: _PageTask) -> Iterator[ReadSegment]:
             database_number, cluster, page = task.page
@@ -190,7 +190,9 @@ class CheckpointWalk:
 
         cores = min(self._cores, _MAX_READERS, self.counts.pages_total // PAGES_PER_READER)
         reader_count = cores if cores > 1 else 0
-        with closing(ReaderPool(read_page, reader_count)) as readers:
+        # A fork lacks the other threads of the worker, so `read_page` must not use what they lock: the repository, the
+        # throttle and the daemon's pipes. Results are taken in order, so packs do not depend on the number of readers.
+        with closing(ProcessPool(read_page, reader_count, "fork")) as readers:
             pending: deque[Callable[[], None]] = deque()
             for add_to_sink in self._submit_pages(databases, sink, readers):
                 pending.append(add_to_sink)
@@ -200,7 +202,7 @@ class CheckpointWalk:
                 add_to_sink()
 
     def _submit_pages(
-        self, databases: Sequence[Database], sink: SegmentSink, readers: ReaderPool[_PageTask, ReadSegment]
+        self, databases: Sequence[Database], sink: SegmentSink, readers: ProcessPool[_PageTask, ReadSegment]
     ) -> Iterator[Callable[[], None]]:
         """Give the changed pages to the readers. For each page, yield a function that passes it to `sink`."""
         for database_number, database in enumerate(databases):

@@ -215,10 +215,10 @@ def test_workers_give_the_same_store_or_an_error(
 
 @pytest.mark.long
 def test_error_of_a_worker_keeps_its_type(tmp_path: Path) -> None:
-    with contextlib.closing(restore_workers.RestoreWorkers(2)) as workers:
-        workers.submit(print, restore_workers.write_spooled_table, tmp_path / "1.sst", b"", tmp_path / "missing")
+    with restore_workers.start_restore_workers(2, lambda: None) as workers:
+        workers.submit(partial(restore_workers.write_spooled_table, tmp_path / "1.sst", b"", tmp_path / "missing"))
         with pytest.raises(DiskFailed, match="missing"):
-            workers.wait_for_results()
+            workers.wait_until_idle()
 
 
 def test_segments_in_the_wrong_order_are_damage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,266 @@
+"""The process pool of backups and restores. Threads would not help, because rocksdict holds the interpreter lock.
+
+`ProcessPoolExecutor`, pebble and loky start almost as fast, but they return the result of a task in one piece, and
+collect results whether or not the caller is ready for them. A page of large records can exceed the memory of a backup,
+so this pool streams the results, and a process waits while its socket is full.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import math
+import os
+import signal
+import socket
+import struct
+import subprocess
+import sys
+import threading
+import traceback
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, field
+from multiprocessing.connection import Connection
+from queue import SimpleQueue
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
+
+from quiesce.errors import QuiesceError
+from quiesce_core.base.allocator import keep_freed_memory
+from quiesce_core.base.parent_death import set_parent_death_signal
+
+Task = TypeVar("Task")
+Result = TypeVar("Result")
+
+# For several results, so that a process continues while the caller reads from another one. The system may grant less.
+_SOCKET_BYTES = 1 << 20
+# With a second task in its queue, a process is not idle while the caller is busy.
+_TASKS_PER_PROCESS = 2
+_POLL_INTERVAL_S = 0.5
+
+
+class PoolProcessFailed(Exception):
+    """A process of the pool has died or hangs. `detail` continues a sentence whose subject is the process."""
+
+    def __init__(self, detail: str) -> None:
+        super().__init__(f"a process of the pool {detail}")
+        self.detail = detail
+
+
+class _TaskEnd(NamedTuple):
+    error: Exception | None = None
+
+
+@dataclass
+class _ForkedProcess:
+    """The part of `subprocess.Popen` that the pool needs, for a fork."""
+
+    pid: int
+    returncode: int | None = None
+
+    def kill(self) -> None:
+        if self.returncode is None:
+            os.kill(self.pid, signal.SIGKILL)
+
+    def wait(self) -> int:
+        if self.returncode is None:
+            self.returncode = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        return self.returncode
+
+
+@dataclass
+class _PoolMember:
+    process: subprocess.Popen[bytes] | _ForkedProcess
+    connection: Connection
+    # For each unfinished task, oldest first: the messages that have arrived, and that the caller has not read yet.
+    inboxes: deque[deque[Any]] = field(default_factory=deque)
+
+
+class ProcessPool(Generic[Task, Result]):
+    """Runs tasks in processes that inherit the caller's priority, and end with `close` or with the calling thread.
+
+    All methods except `close`, and the iterators of results, may raise PoolProcessFailed or the error of any task.
+    After an error, the pool can only be closed.
+
+    Args:
+        run: returns or yields the results of one task.
+        count: the number of processes. If the system refuses some, the pool works with fewer.
+        start_method: a fork inherits the modules and open files at almost no cost, but `run` must not use anything
+            that another thread may have locked. "spawn" starts a new interpreter, and pickles `run`.
+        on_wait: is called regularly during a wait for results, and may raise an error to end the wait.
+        timeout_s: a process counts as hanging if the caller has waited this long for its next message.
+    """
+
+    def __init__(
+        self,
+        run: Callable[[Task], Iterable[Result]],
+        count: int,
+        start_method: Literal["fork", "spawn"],
+        *,
+        on_wait: Callable[[], None] = lambda: None,
+        timeout_s: int = 3600,
+    ) -> None:
+        self._run = run
+        self._on_wait = on_wait
+        self._timeout_s = timeout_s
+        self._members: deque[_PoolMember] = deque()
+        with contextlib.suppress(OSError):
+            for _ in range(count):
+                self._members.append(self._start_member(start_method))
+
+    @property
+    def capacity(self) -> int:
+        """The number of unfinished tasks that keeps all processes busy."""
+        return len(self._members) * _TASKS_PER_PROCESS
+
+    def submit(self, task: Task) -> Iterator[Result]:
+        """Start a task, and return its results. A pool without processes calls `run` in this process.
+
+        To keep only one result in memory, exhaust the iterators in the order of the calls.
+        """
+        if not self._members:
+            return iter(self._run(task))
+        # Equally busy processes take turns, so that consecutive tasks run in parallel.
+        member = min(self._members, key=lambda member: len(member.inboxes))
+        self._members.remove(member)
+        self._members.append(member)
+        with self._detect_failure(member):
+            member.connection.send(task)
+        inbox: deque[Any] = deque()
+        member.inboxes.append(inbox)
+        return self._iter_results(member, inbox)
+
+    def has_capacity(self) -> bool:
+        """Return whether a process needs another task. This moves all available results into memory."""
+        for member in self._members:
+            while member.inboxes and member.connection.poll():
+                self._receive_message(member)
+        return any(len(member.inboxes) < _TASKS_PER_PROCESS for member in self._members)
+
+    def wait_until_idle(self) -> None:
+        """Wait until all tasks have finished. This moves their results into memory."""
+        for member in self._members:
+            while member.inboxes:
+                self._receive_message(member)
+
+    def close(self) -> None:
+        """Kill the processes, and wait until they can write no more files."""
+        for member in self._members:
+            member.process.kill()
+            member.connection.close()
+        while self._members:
+            self._members.pop().process.wait()
+
+    def _iter_results(self, member: _PoolMember, inbox: deque[Any]) -> Iterator[Result]:
+        while True:
+            while not inbox:
+                self._receive_message(member)
+            if isinstance(inbox[0], _TaskEnd):
+                return
+            yield inbox.popleft()
+
+    def _receive_message(self, member: _PoolMember) -> None:
+        # Counting polls ignores the time for which the caller was suspended.
+        for _ in range(math.ceil(self._timeout_s / _POLL_INTERVAL_S)):
+            if member.connection.poll(_POLL_INTERVAL_S):
+                break
+            self._on_wait()
+        else:
+            raise self._build_timeout_error()
+        with self._detect_failure(member):
+            message = member.connection.recv()
+        inbox = member.inboxes[0]
+        if isinstance(message, _TaskEnd):
+            if message.error is not None:
+                raise message.error
+            member.inboxes.popleft()
+        inbox.append(message)
+
+    @contextlib.contextmanager
+    def _detect_failure(self, member: _PoolMember) -> Iterator[None]:
+        try:
+            yield
+        except BlockingIOError:
+            raise self._build_timeout_error() from None
+        except (EOFError, OSError) as error:
+            member.process.kill()
+            raise PoolProcessFailed(f"has ended with code {member.process.wait()}") from error
+
+    def _build_timeout_error(self) -> PoolProcessFailed:
+        return PoolProcessFailed(f"has not answered for {self._timeout_s} s")
+
+    def _start_member(self, start_method: Literal["fork", "spawn"]) -> _PoolMember:
+        parent_socket, child_socket = socket.socketpair()
+        child_socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _SOCKET_BYTES)
+        # A process can also hang in the middle of a message, and `Connection` has no timeout for that.
+        for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
+            parent_socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", self._timeout_s, 0))
+        connection = Connection(parent_socket.detach())
+        with Connection(child_socket.detach()) as child_end:
+            if start_method == "fork":
+                return _PoolMember(_fork_process(self._run, child_end), connection)
+            connection.send(self._run)
+            return _PoolMember(_spawn_process(child_end), connection)
+
+
+def _fork_process(run: Callable[[Task], Iterable[Result]], connection: Connection) -> _ForkedProcess:
+    parent_pid = os.getpid()
+    if pid := os.fork():
+        return _ForkedProcess(pid)
+    try:
+        # The parent's garbage may own files and connections, which only the parent may close.
+        gc.freeze()
+        _serve_tasks(run, connection, parent_pid)
+    finally:
+        # The callers would clean up for the parent, and remove its temporary files.
+        os._exit(1)
+
+
+def _spawn_process(connection: Connection) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        [
+            sys.executable,
+            "-P",
+            "-c",
+            f"import {__name__} as pool; pool.{_serve_standard_input.__name__}({os.getpid()})",
+        ],
+        stdin=connection.fileno(),
+        stdout=subprocess.DEVNULL,
+        # Ctrl-C in the terminal must only reach the parent.
+        start_new_session=True,
+    )
+
+
+def _serve_standard_input(parent_pid: int) -> None:
+    """The main function of a spawned process. Its first message is the function that runs the tasks."""
+    keep_freed_memory()
+    connection = Connection(sys.stdin.fileno())
+    with contextlib.suppress(ConnectionError):
+        _serve_tasks(connection.recv(), connection, parent_pid)
+
+
+def _serve_tasks(run: Callable[[Task], Iterable[Result]], connection: Connection, parent_pid: int) -> None:
+    set_parent_death_signal(signal.SIGKILL)
+    # If the parent ended before the call above, the system sends no signal.
+    if os.getppid() != parent_pid:
+        return
+    tasks: SimpleQueue[Task] = SimpleQueue()
+
+    def receive_tasks() -> None:
+        try:
+            while True:
+                tasks.put(connection.recv())
+        finally:
+            os._exit(1)
+
+    # Without this thread, both ends could wait for each other to empty the socket.
+    threading.Thread(target=receive_tasks, name="tasks", daemon=True).start()
+    while True:
+        try:
+            for result in run(tasks.get()):
+                connection.send(result)
+            connection.send(_TaskEnd())
+        except Exception as error:  # noqa: BLE001 — the parent raises it
+            if not isinstance(error, QuiesceError):
+                error.add_note(traceback.format_exc())
+            connection.send(_TaskEnd(error))
