@@ -22,9 +22,6 @@ GENERATED = ("client/quiesce/v1/", "client/quiesce/rpc/methods_pb2.py", "client/
 TEST_NAME_LENGTH = 80
 CONSTRUCTOR_PARAMETERS = 8
 THREAD_MODULES = {
-    # Each daemon has one module with threads for repositories.
-    "coordinator/quiesce_coordinator/repositories/threads.py",
-    "nodes/quiesce_node/worker/repository_check.py",
     # Reads of the store.
     "nodes/quiesce_node/daemon.py",
     # In the process of a worker.

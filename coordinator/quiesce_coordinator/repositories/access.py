@@ -36,7 +36,7 @@ from quiesce.v1 import snapshot_pb2
 from quiesce.v1.node_pb2 import RepositoryProtection
 from quiesce.v1.snapshot_pb2 import VerifyProgress
 from quiesce_coordinator.repositories.known_repositories import KnownRepositories
-from quiesce_coordinator.repositories.threads import BackgroundThreads, run_detached
+from quiesce_coordinator.repositories.threads import BackgroundThreads
 from quiesce_core.base.event_log import warn_on_error
 from quiesce_core.base.paths import (
     DEFAULT_REPOSITORY,
@@ -68,7 +68,12 @@ from quiesce_core.repository.storage.protection import (
     format_init_command,
     needs_encryption,
 )
-from quiesce_core.repository.storage.waiting import MIN_REPORTED_OUTAGE_S, wait_for_repositories
+from quiesce_core.repository.storage.waiting import (
+    MIN_REPORTED_OUTAGE_S,
+    limit_repository_wait,
+    start_in_thread,
+    wait_for_repositories,
+)
 from quiesce_core.server.daemon_certificate import get_process_certificate
 from quiesce_core.server.daemon_client import DaemonClient
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL
@@ -358,11 +363,11 @@ class RepositoryHandle:
                     return error
             return None
         try:
-            async with asyncio.timeout(_PROBE_TIMEOUT_S):
+            async with limit_repository_wait(self.location, _PROBE_TIMEOUT_S):
                 with contextlib.suppress(QuiesceError):
                     await self.run_blocking(lambda: self._open(ANY_PROTECTION))
-        except TimeoutError:
-            return RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
+        except RepositoryStalled as stall:
+            return stall
         return None
 
     async def get_status(self, name: str, sources: Sequence[str] = ()) -> snapshot_pb2.RepositoryStatus:
@@ -397,8 +402,8 @@ class RepositoryHandle:
 
     async def add_stored_bytes(self, status: snapshot_pb2.RepositoryStatus) -> None:
         """Set the size in the status of a repository, unless the listing fails or takes too long."""
-        with warn_on_error("the size of a repository is not known", TimeoutError, QuiesceError):
-            async with asyncio.timeout(_MEASURE_TIMEOUT_S):
+        with warn_on_error("the size of a repository is not known", QuiesceError):
+            async with limit_repository_wait(self.location, _MEASURE_TIMEOUT_S):
                 status.stored_bytes = await self.run(measure_stored_bytes)
 
     async def _probe_repository(self) -> _Inspection:
@@ -413,9 +418,9 @@ class RepositoryHandle:
         async def run_probe() -> _Inspection | QuiesceError:
             result: _Inspection | QuiesceError
             try:
-                async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                async with limit_repository_wait(self.location, _PROBE_TIMEOUT_S):
                     result = await self.in_lane(Lane.PROBES).inspect_repository()
-            except (TimeoutError, RepositoryBusy):
+            except RepositoryBusy:
                 result = RepositoryStalled(repository=self.location, seconds=f"{_PROBE_TIMEOUT_S:g}")
             except QuiesceError as error:
                 result = error
@@ -555,9 +560,9 @@ class RepositoryHandle:
         If the repository does not answer, this is the value that the cluster remembers.
         """
         try:
-            async with asyncio.timeout(_LOCK_DAYS_TIMEOUT_S):
+            async with limit_repository_wait(self.location, _LOCK_DAYS_TIMEOUT_S):
                 return (await self._probe_repository()).protection.lock_days
-        except (QuiesceError, TimeoutError):
+        except QuiesceError:
             return self.expected_protection.lock_days
 
     async def put_drill_record(self, record: DrillRecord) -> None:
@@ -607,7 +612,7 @@ class RepositoryHandle:
             await self.run(acquire_pin)
         except BaseException:
             # After a cancellation or a stall, the other thread may still create the pin.
-            run_detached(release_pin)
+            start_in_thread(release_pin)
             raise
         try:
             yield
@@ -616,7 +621,7 @@ class RepositoryHandle:
                 await self.run_blocking(release_pin)
             except (RepositoryBusy, RepositoryStalled):
                 # The pin must not stay because of other calls.
-                run_detached(release_pin)
+                start_in_thread(release_pin)
 
 
 def decode_draft(draft: bytes) -> Manifest:

@@ -1,14 +1,14 @@
-"""Threads for calls that may hang for ever, such as those to a dead mount. No other module starts such threads."""
+"""Limits and stops the threads of calls that may hang for ever, such as those to a dead mount."""
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import threading
 from collections.abc import Callable, Iterator
 from typing import TypeVar
 
 from quiesce.errors import RepositoryBusy
+from quiesce_core.repository.storage.waiting import start_in_thread
 from quiesce_core.server.shares import PRINCIPAL, AdmissionController
 
 Result = TypeVar("Result")
@@ -50,31 +50,4 @@ class BackgroundThreads:
         """
         if (slot := self.slots.try_acquire(PRINCIPAL.get())) is None:
             raise RepositoryBusy(repository=repository, running=self.slots.used, retry_ms=_RETRY_MS)
-        loop = asyncio.get_running_loop()
-        future: asyncio.Future[Result] = loop.create_future()
-
-        def resolve_future(result: Result | None, error: BaseException | None) -> None:
-            slot.release()
-            if future.done():
-                return
-            if error is not None:
-                future.set_exception(error)
-            else:
-                future.set_result(result)  # type: ignore[arg-type]
-
-        def run_call() -> None:
-            result, error = None, None
-            try:
-                result = call()
-            except BaseException as raised:  # noqa: BLE001 — `run` raises it again
-                error = raised
-            if not loop.is_closed():
-                loop.call_soon_threadsafe(resolve_future, result, error)
-
-        run_detached(run_call)
-        return await future
-
-
-def run_detached(call: Callable[[], None]) -> None:
-    """Start a call in a thread that counts for no limit, and do not wait for it."""
-    threading.Thread(target=call, name="background", daemon=True).start()
+        return await start_in_thread(call, on_end=slot.release)

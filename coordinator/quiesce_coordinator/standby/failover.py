@@ -14,7 +14,7 @@ from functools import partial
 from typing import TypeVar
 
 from quiesce import reasons
-from quiesce.errors import QuiesceError, RepositoryStalled, is_error
+from quiesce.errors import QuiesceError, is_error
 from quiesce.records.changes import ChangePosition
 from quiesce.text import format_age
 from quiesce.v1.change_pb2 import Replication
@@ -29,6 +29,7 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import MAX_QUIET_MS
 from quiesce_core.repository.archive.promotions import PromotionMarkers
+from quiesce_core.repository.storage.waiting import limit_repository_wait
 
 Result = TypeVar("Result")
 # The time for a few small requests to one repository.
@@ -211,11 +212,8 @@ class Failover:
 
     async def _call_repository(self, name: str, call: Callable[[Repository], Result]) -> Result:
         timeout_s = max(REPOSITORY_TIMEOUT_S, self.wait_s * _WAIT_SHARE)
-        try:
-            async with asyncio.timeout(timeout_s):
-                return await self.context.repositories.get(name).run(call)
-        except TimeoutError:
-            raise RepositoryStalled(repository=name, seconds=f"{timeout_s:g}") from None
+        async with limit_repository_wait(name, timeout_s):
+            return await self.context.repositories.get(name).run(call)
 
     async def _fetch_position(self) -> ChangePosition:
         return ChangePosition.from_message((await self.context.client.admin.get_replication()).cursor.position)

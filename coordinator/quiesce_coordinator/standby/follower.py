@@ -27,7 +27,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.archive_format import ChangeFile
 from quiesce_core.repository.storage.protection import Protection
-from quiesce_core.repository.storage.waiting import describe_outage, wait_for_repositories
+from quiesce_core.repository.storage.waiting import describe_outage, start_in_thread, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonAdmin, DaemonClient
 from quiesce_core.snapshot.containers import compute_digest
 
@@ -76,7 +76,7 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
         parent.report(FollowerReport(has_succeeded=False, outage=describe_outage(location)))
 
     async def read(call: Callable[[], Result]) -> Result:
-        return await wait_for_repositories(asyncio.to_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
+        return await wait_for_repositories(start_in_thread(call), [location], hang_s=_HANG_S, on_poll=report_wait)
 
     async with DaemonClient(task.cluster, name="archive follower", timeout=_CALL_TIMEOUT_S) as client:
         replication = await client.admin.get_replication()

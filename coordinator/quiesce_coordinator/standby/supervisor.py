@@ -63,6 +63,9 @@ def read_source_end(repository: Repository, replication: Replication) -> Archive
 def check_not_obsolete(repository: Repository, source: StandbySource, own_id: str, last_alive_ms: int) -> None:
     """Check that no other cluster has replaced a primary, whose archive ends at the Unix time `last_alive_ms`.
 
+    This is stricter than `LineageRule`, in which only a valid promotion ends a history. That rule must never hide
+    restorable writes, while this check must never allow two primaries, so restores and unconfirmed markers count too.
+
     Raises:
         StandbyObsolete: another standby was promoted, or the primary was restored, salvaged or rolled back.
     """

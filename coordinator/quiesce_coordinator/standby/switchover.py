@@ -46,6 +46,7 @@ from quiesce_core.repository import Repository
 from quiesce_core.repository.archive.archive import Archive
 from quiesce_core.repository.archive.promotions import PromotionMarker, PromotionMarkers
 from quiesce_core.repository.archive.standby_reports import MAX_STANDBYS
+from quiesce_core.repository.storage.waiting import limit_repository_wait
 from quiesce_core.server.calls import Context
 from quiesce_core.snapshot.lineage import build_takeover
 
@@ -92,14 +93,11 @@ class StandbyService(StandbyServicer):
         self._policies.changed.set()
         return replication
 
-    async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> bool:
-        """Make a call that may fail or hang, and return whether it has succeeded."""
-        has_succeeded = False
-        with warn_on_error("a change of the role continues without a repository", QuiesceError, TimeoutError):
-            async with asyncio.timeout(_OPTIONAL_CALL_S):
+    async def _try_repository(self, name: str, call: Callable[[Repository], object]) -> None:
+        """Make a call, and only log a warning if it fails or hangs."""
+        with warn_on_error("a change of the role continues without a repository", QuiesceError):
+            async with limit_repository_wait(name, _OPTIONAL_CALL_S):
                 await self._repositories.get(name).run(call)
-                has_succeeded = True
-        return has_succeeded
 
     # --- on the primary
 
@@ -220,9 +218,9 @@ class StandbyService(StandbyServicer):
 
     async def _announce_promotion(self, name: str, warnings: list[str]) -> None:
         try:
-            async with asyncio.timeout(REPOSITORY_TIMEOUT_S):
+            async with limit_repository_wait(name, REPOSITORY_TIMEOUT_S):
                 await self._fencing.announce_promotion(name)
-        except (QuiesceError, TimeoutError, WorkPostponed):
+        except (QuiesceError, WorkPostponed):
             warnings.append(
                 f"The promotion marker is not in repository `{name}` yet, so the old primary may not learn of the "
                 "promotion. The coordinator keeps trying."

@@ -37,7 +37,7 @@ from quiesce_core.repository import open_repository
 from quiesce_core.repository.archive.archive import Archive, ArchiveEnd
 from quiesce_core.repository.archive.archive_format import FILE_BYTES, IDLE_FILE_INTERVAL_S, ChangeFileHeader, get_group
 from quiesce_core.repository.archive.outline import summarize_full_groups
-from quiesce_core.repository.storage.waiting import describe_outage, wait_for_repositories
+from quiesce_core.repository.storage.waiting import describe_outage, start_in_thread, wait_for_repositories
 from quiesce_core.server.daemon_client import DaemonClient
 
 Result = TypeVar("Result")
@@ -118,7 +118,7 @@ class Archiver:
             raise errors.exceptions[0] from None
 
     async def _call_repository(self, call: Callable[[], Result]) -> Result:
-        return await wait_for_repositories(asyncio.to_thread(call), [self._location], hang_s=self._task.stall_s)
+        return await wait_for_repositories(start_in_thread(call), [self._location], hang_s=self._task.stall_s)
 
     def _open_archive(self) -> Archive:
         address = resolve_shared_repository(self._task.repository)

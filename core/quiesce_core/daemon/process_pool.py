@@ -217,13 +217,9 @@ def _fork_process(run: Callable[[Task], Iterable[Result]], connection: Connectio
 
 
 def _spawn_process(connection: Connection) -> subprocess.Popen[bytes]:
+    program = f"import {__name__} as pool; pool.{_serve_standard_input.__name__}({os.getpid()})"
     return subprocess.Popen(
-        [
-            sys.executable,
-            "-P",
-            "-c",
-            f"import {__name__} as pool; pool.{_serve_standard_input.__name__}({os.getpid()})",
-        ],
+        [sys.executable, "-P", "-c", program],
         stdin=connection.fileno(),
         stdout=subprocess.DEVNULL,
         # Ctrl-C in the terminal must only reach the parent.

@@ -13,7 +13,6 @@ import dataclasses
 import os
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from itertools import filterfalse
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -44,6 +43,7 @@ from quiesce_core.repository.storage.protection import (
     check_protection,
     format_repair_command,
 )
+from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.repository.storage.storage import ObjectInfo, ObjectStore
 from quiesce_core.repository.storage.tracking import TrackedStore
 from quiesce_core.snapshot.containers import (
@@ -279,13 +279,20 @@ class Repository:
         for outdated in set(cache).difference(infos):
             cache.pop(outdated, None)
         shared_packs: dict[PackSummary, PackSummary] = {}
-        with ThreadPoolExecutor(READ_AHEAD, thread_name_prefix="manifests") as pool:
+        pool = RequestPool(self._read_listed_manifest, READ_AHEAD, "manifests")
+
+        def read_batch(batch: list[ObjectInfo]) -> Iterator[Manifest | DamagedObject | None]:
             # Files are read faster without threads.
-            read_all = pool.map if is_bucket_address(self.location) else map
+            if not is_bucket_address(self.location):
+                return map(self._read_listed_manifest, batch)
+            futures = [pool.submit(info) for info in batch]
+            return (pool.wait_for_result(future, self.location) for future in futures)
+
+        with contextlib.closing(pool):
             # A backup usually needs only the newest manifest, so that one is read alone.
             batches = [infos[:1], *(infos[start : start + READ_AHEAD] for start in range(1, len(infos), READ_AHEAD))]
             for batch in batches:
-                for info, result in zip(batch, read_all(self._read_listed_manifest, batch), strict=True):
+                for info, result in zip(batch, read_batch(batch), strict=True):
                     if isinstance(result, DamagedObject):
                         if on_damage is None:
                             raise result

@@ -2,28 +2,26 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import threading
 import time
+from functools import partial
 
 import structlog
 
 from quiesce import reasons
 from quiesce.errors import QuiesceError, RepositoryMissing, RepositoryUnreachable, is_error
 from quiesce_core.base.paths import is_bucket_address, resolve_shared_repository, strip_profile
-from quiesce_core.base.store_timeouts import RetryLimit
+from quiesce_core.base.store_timeouts import RetryLimit, get_store_timeouts
 from quiesce_core.repository import open_repository
 from quiesce_core.repository.storage.link import get_link
 from quiesce_core.repository.storage.protection import ANY_PROTECTION, Protection
+from quiesce_core.repository.storage.waiting import start_in_thread, wait_for_repositories
 
 _log = structlog.get_logger("worker")
 
 # Each check that hangs keeps a thread.
 _MAX_REPOSITORY_CHECKS = 64
 # Requests that have failed for this long are reported as an outage. The coordinator waits five seconds for the answer.
-_OUTAGE_S = 2.0
-_POLL_S = 0.1
+_OUTAGE_S = 1.5
 
 
 class RepositoryWriteChecks:
@@ -40,6 +38,7 @@ class RepositoryWriteChecks:
             NodeCannotWrite: it cannot.
             NodeRefusesRepository: the repository lacks the expected protection, or the encryption that this node needs.
             RepositoryUnreachable: the repository does not answer now, which need not be the fault of this node.
+            RepositoryStalled: its file system hangs.
         """
         # A file system may hang for ever, while a request to a bucket ends by itself.
         is_hanging = repository in self._checking and not is_bucket_address(repository)
@@ -47,24 +46,18 @@ class RepositoryWriteChecks:
             detail = "an earlier check has not ended. Find out whether the file systems of this node respond"
             raise RepositoryUnreachable(repository=repository, detail=detail)
         started_s = time.monotonic()
-        loop = asyncio.get_running_loop()
-        result: asyncio.Future[QuiesceError | None] = loop.create_future()
+        location = strip_profile(repository)
 
-        def set_result(error: QuiesceError | None) -> None:
-            self._checking.remove(repository)
-            result.set_result(error)
-
-        def probe_repository() -> None:
-            error = _try_repository_write(repository, expected_protection)
-            with contextlib.suppress(RuntimeError):  # the daemon has ended meanwhile
-                loop.call_soon_threadsafe(set_result, error)
-
-        self._checking.append(repository)
-        threading.Thread(target=probe_repository, name="repository", daemon=True).start()
-        while not (await asyncio.wait([result], timeout=_POLL_S))[0]:
-            if (outage := get_link(strip_profile(repository)).find_outage(_OUTAGE_S, started_s)) is not None:
+        def check_for_outage() -> None:
+            if (outage := get_link(location).find_outage(_OUTAGE_S, started_s)) is not None:
                 raise outage
-        if (error := result.result()) is not None:
+
+        try_write = partial(_try_repository_write, repository, expected_protection)
+        write = start_in_thread(try_write, on_end=lambda: self._checking.remove(repository))
+        self._checking.append(repository)
+        hang_s = get_store_timeouts().hang_s
+        error = await wait_for_repositories(write, [location], hang_s=hang_s, on_poll=check_for_outage)
+        if error is not None:
             if isinstance(error, RepositoryUnreachable):
                 raise error
             refused = is_error(error, reasons.repository_changed, reasons.repository_not_encrypted)

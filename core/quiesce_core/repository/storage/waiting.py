@@ -1,15 +1,22 @@
-"""Waits for the requests of this process to a repository, and tells what delays them.
+"""How a coroutine calls a repository that may hang.
 
-No caller has a timeout of its own. A request to a bucket may take 40 minutes on a slow link, and it ends by itself
-after an outage. Only a request to a dead mount never ends.
+A request to a dead mount can neither be cancelled nor time out. So each call runs in a thread that the process can
+abandon (`start_in_thread`), and the caller waits until `HangDetector` finds an overdue request
+(`wait_for_repositories`). `RequestPool` applies the same rule to parallel requests in code without an event loop.
+
+The length of a whole call is not limited, because a request to a bucket may take 40 minutes on a slow link, and ends by
+itself after an outage. Only a caller that can continue without the repository adds `limit_repository_wait`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import math
+import threading
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from functools import partial
 from typing import TypeVar
 
 from quiesce.errors import RepositoryStalled
@@ -27,6 +34,42 @@ def describe_outage(location: str, since_s: float = -math.inf) -> str:
     if outage is None:
         return ""
     return f"Waiting for repository {location}: {outage.fields['detail']}"
+
+
+def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lambda: None) -> asyncio.Future[Result]:
+    """Start a call that may hang. Unlike with `asyncio.to_thread`, it delays neither other calls nor the exit.
+
+    Cancelling the future does not stop the call. The event loop calls `on_end` when the call has really ended.
+    """
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[Result] = loop.create_future()
+
+    def resolve_future(set_outcome: Callable[[], None]) -> None:
+        on_end()
+        if not future.cancelled():
+            set_outcome()
+
+    def run_call() -> None:
+        try:
+            set_outcome = partial(future.set_result, call())
+        except BaseException as error:  # noqa: BLE001 — the future raises it again
+            set_outcome = partial(future.set_exception, error)
+        # The loop may have been closed meanwhile.
+        with contextlib.suppress(RuntimeError):
+            loop.call_soon_threadsafe(resolve_future, set_outcome)
+
+    threading.Thread(target=run_call, name="background", daemon=True).start()
+    return future
+
+
+@contextlib.asynccontextmanager
+async def limit_repository_wait(repository: str, timeout_s: float) -> AsyncIterator[None]:
+    """End the block with RepositoryStalled after `timeout_s`, even if the repository is only slow."""
+    try:
+        async with asyncio.timeout(timeout_s):
+            yield
+    except TimeoutError:
+        raise RepositoryStalled(repository=repository, seconds=f"{timeout_s:g}") from None
 
 
 async def wait_for_repositories(
