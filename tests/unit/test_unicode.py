@@ -24,7 +24,7 @@ import quiesce_core.records
 from dev.harness.paths import ROOT, locate_module
 from quiesce import unicode, unicode_tables
 from quiesce.indexing import InvalidKeyValue, KeyField, encode_value
-from quiesce.v1.database_pb2 import ClassDefinition
+from quiesce.v1.databases_pb2 import ClassDefinition
 from quiesce_core.schema import constraints
 from tests.support.sampling import examples
 
@@ -67,7 +67,12 @@ def replicated_modules() -> dict[str, ast.Module]:
     while waiting:
         path = waiting.pop()
         name = str(path.relative_to(ROOT))
-        if name in modules or name in EXEMPT or name.startswith("client/quiesce/v1/") or not path.exists():
+        if (
+            name in modules
+            or name in EXEMPT
+            or name.startswith(("client/quiesce/v1/", "client/quiesce/internal/"))
+            or not path.exists()
+        ):
             continue
         modules[name] = parse(path)
         for node in ast.walk(modules[name]):

@@ -14,6 +14,8 @@ from google.protobuf.message import DecodeError
 from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError
 from quiesce.indexing import build_index_entries, is_updated_by_writes, plan_index
+from quiesce.internal.v1.change_log_pb2 import ApplyChangesRequest
+from quiesce.internal.v1.peer_pb2 import Account
 from quiesce.records.changes import (
     LINK_CHANGE_KIND,
     ChangePosition,
@@ -21,10 +23,9 @@ from quiesce.records.changes import (
     check_known_fields,
     get_link_change,
 )
-from quiesce.v1.change_pb2 import (
+from quiesce.v1.changes_pb2 import (
     CLUSTER_ROLE_STANDBY,
     AccountChange,
-    ApplyChangesRequest,
     ArchiveCursor,
     Change,
     ClusterChange,
@@ -32,9 +33,8 @@ from quiesce.v1.change_pb2 import (
     Replication,
     WatchResponse,
 )
-from quiesce.v1.database_pb2 import Database
-from quiesce.v1.peer_pb2 import Account
-from quiesce.v1.record_pb2 import RECORD_KIND_DOCUMENT
+from quiesce.v1.databases_pb2 import Database
+from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT
 from quiesce_core._native import stored_records
 from quiesce_core.schema.changes import SchemaResult
 from quiesce_core.schema.compiled_schema import ClassPlan, CompiledSchema

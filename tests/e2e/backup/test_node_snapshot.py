@@ -13,7 +13,8 @@ from dev.harness.cluster import STABLE_LEADER, Cluster
 from dev.harness.waiting import async_until
 from quiesce import reasons
 from quiesce.errors import LeaseLost, Unavailable, is_error
-from quiesce.v1 import database_pb2, node_pb2, record_pb2
+from quiesce.internal.v1 import checkpoints_pb2
+from quiesce.v1 import databases_pb2, node_pb2, records_pb2
 from quiesce_core.repository import open_repository
 from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
@@ -42,10 +43,10 @@ async def nodes(cluster):
 
 async def filled(nodes, name):
     leader = nodes[await leader_of(nodes)]
-    await typed(leader.databases.Create(database_pb2.CreateDatabaseRequest(name=name), timeout=10))
-    blobs = [record_pb2.Create(cluster=3, kind=record_pb2.RECORD_KIND_BLOB, body=body) for body in BODIES]
-    operations = [record_pb2.Operation(create=create) for create in blobs]
-    await typed(leader.records.Write(record_pb2.WriteRequest(database=name, operations=operations), timeout=10))
+    await typed(leader.databases.Create(databases_pb2.CreateDatabaseRequest(name=name), timeout=10))
+    blobs = [records_pb2.Create(cluster=3, kind=records_pb2.RECORD_KIND_BLOB, body=body) for body in BODIES]
+    operations = [records_pb2.Operation(create=create) for create in blobs]
+    await typed(leader.records.Write(records_pb2.WriteRequest(database=name, operations=operations), timeout=10))
 
 
 async def marked(nodes):
@@ -55,12 +56,12 @@ async def marked(nodes):
     drain = node_pb2.AcquireLeaseRequest(node_id=out_id, owner="test", reason="a test", ttl_ms=60_000)
     epoch = (await typed(leader.node.AcquireLease(drain, timeout=10))).epoch
     await nodes[out_id].is_in(DRAINED)
-    await typed(leader.node.Checkpoint(node_pb2.CheckpointRequest(epoch=epoch), timeout=10))
+    await typed(leader.checkpoints.Checkpoint(checkpoints_pb2.CheckpointRequest(epoch=epoch), timeout=10))
     return leader, out_id, epoch
 
 
 def request(cluster, epoch, snapshot_id, **more):
-    return node_pb2.TakeSnapshotRequest(
+    return checkpoints_pb2.TakeSnapshotRequest(
         epoch=epoch, snapshot_id=snapshot_id, repository=str(cluster.repository), **more
     )
 
@@ -84,7 +85,7 @@ async def slowly(cluster, nodes, out_id, epoch, snapshot_id):
 
     # Any child is not enough: the next call could then overtake this one, and be the one that is replaced.
     earlier_count = len(list_started_workers())
-    call = nodes[out_id].node.TakeSnapshot(request(cluster, epoch, snapshot_id, rate_limit=10), timeout=60)
+    call = nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, snapshot_id, rate_limit=10), timeout=60)
 
     async def started():
         return list_started_workers()[earlier_count:] or None
@@ -122,8 +123,8 @@ async def test_a_worker_ends_with_its_caller_its_lease_and_its_daemon(cluster, n
     cluster.nodes[out_id].start()
     # The checkpoint and the lease still exist. So the backup can continue.
     await nodes[out_id].is_in(DRAINED)
-    reports = await collected(nodes[out_id].node.TakeSnapshot(request(cluster, epoch, "resumed"), timeout=60))
-    assert reports[-1].phase == node_pb2.SnapshotProgress.PHASE_DONE
+    reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "resumed"), timeout=60))
+    assert reports[-1].phase == checkpoints_pb2.SnapshotProgress.PHASE_DONE
     await typed(nodes[await leader_of(nodes)].node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
     await nodes[out_id].is_in(SERVING)
     assert [entry.snapshot_id for entry in open_repository(cluster.repository).list_snapshots()] == []
@@ -133,7 +134,7 @@ async def restore_node(node, restore):
     # A node that has finished closes its connections, and gRPC may then drop the last messages. As the coordinator
     # does, the test then relies on the state of the node.
     with contextlib.suppress(Unavailable):
-        *_, last = await collected(node.node.Restore(restore, timeout=60))
+        *_, last = await collected(node.restore.Restore(restore, timeout=60))
         assert last.done
         assert last.records >= len(BODIES)
 
@@ -141,7 +142,7 @@ async def restore_node(node, restore):
 async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp_path):
     await filled(nodes, "moved")
     leader, out_id, epoch = await marked(nodes)
-    reports = await collected(nodes[out_id].node.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))
+    reports = await collected(nodes[out_id].checkpoints.TakeSnapshot(request(cluster, epoch, "s-1"), timeout=60))
     manifest = decode_manifest(reports[-1].manifest_draft)
     open_repository(cluster.repository).publish_manifest(manifest)
     await typed(leader.node.ReleaseLease(node_pb2.ReleaseLeaseRequest(epoch=epoch), timeout=10))
@@ -151,7 +152,7 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
         async with raw_nodes(restored) as new:
             for node in new.values():
                 await node.is_in(node_pb2.SERVING_STATE_AWAITING_RESTORE)
-                get = node.records.Get(record_pb2.GetRequest(database="moved"), timeout=10)
+                get = node.records.Get(records_pb2.GetRequest(database="moved"), timeout=10)
                 assert is_error(await refusal(get), reasons.awaiting_restore)
             members = [node_pb2.Member(node_id=n, address=a) for n, a in restored.members.items()]
             restore = node_pb2.RestoreNodeRequest(
@@ -163,11 +164,11 @@ async def test_nodes_restored_from_snapshot_form_new_cluster(cluster, nodes, tmp
                 assert status.cluster_id == "new"
                 assert status.term > manifest.log_position.term
                 assert status.first_log_index > manifest.log_position.index
-                scan = record_pb2.ScanRequest(database="moved", whole_database=True)
+                scan = records_pb2.ScanRequest(database="moved", whole_database=True)
                 messages = await collected(node.records.Scan(scan, timeout=30))
                 assert [record.body for message in messages for record in message.records] == BODIES
                 with raises_error(reasons.not_awaiting_restore):
-                    await collected(node.node.Restore(restore, timeout=10))
+                    await collected(node.restore.Restore(restore, timeout=10))
             # Started again with the same words it is a node like any other.
             restored.nodes[1].kill()
             restored.nodes[1].start()

@@ -10,13 +10,14 @@ import grpc.aio
 import pytest
 from google.protobuf import descriptor_pool, message_factory
 
+from dev.harness.protocol import list_methods
 from dev.harness.waiting import async_until
-from dev.scripts.generate_docs import list_methods
 from quiesce.errors import NotAuthenticated, ServerOverloaded
 from quiesce.rpc import from_rpc_error, open_channel
 from quiesce.rpc.credentials import AUTHORIZATION, BEARER
-from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER, User
-from quiesce.v1.record_pb2 import OpenViewRequest
+from quiesce.v1.access_pb2 import RIGHT_PUBLIC, ROLE_ADMIN, ROLE_BACKUP, ROLE_DEVELOPER
+from quiesce.v1.records_pb2 import OpenViewRequest
+from quiesce.v1.users_pb2 import User
 from quiesce_core.schema.system import SYSTEM
 from quiesce_core.server import admission, receiving, server
 from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_required_right
