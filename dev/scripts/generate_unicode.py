@@ -1,16 +1,18 @@
 """Writes client/quiesce/unicode_tables.py. It needs Python 3.11, which has Unicode 14.0: see docs/decisions/0088.
 
 The tables are part of the format. So this script is a record of their origin, and no build runs it.
+Run it as `python -m dev.scripts.generate_unicode`.
 """
 
 import sys
 import textwrap
 import unicodedata
 from collections.abc import Callable, Iterable
-from pathlib import Path
+
+from dev.harness.paths import ROOT
 
 VERSION = "14.0.0"
-TARGET = Path(__file__).resolve().parents[2] / "client" / "quiesce" / "unicode_tables.py"
+TARGET = ROOT / "client" / "quiesce" / "unicode_tables.py"
 CHARACTERS = [chr(code) for code in range(sys.maxunicode + 1)]
 HEAD = f'''"""The tables of Unicode {VERSION}. Written by dev/scripts/generate_unicode.py. Never change them.
 
