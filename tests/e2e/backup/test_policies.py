@@ -6,6 +6,7 @@ import itertools
 import json
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -37,7 +38,7 @@ def policies(cluster: Cluster, *arguments: str) -> Answer:
     return quiesce("policies", *arguments, "--coordinator", cluster.coordinator_address)
 
 
-def shown(cluster: Cluster, name: str) -> dict[str, object]:
+def shown(cluster: Cluster, name: str) -> dict[str, Any]:
     answer = policies(cluster, "show", name, "--output", "json")
     assert answer.code == 0, answer.error
     return dict(json.loads(answer.output))
