@@ -112,7 +112,7 @@ def test_units_may_write_to_configured_directories(project_root: Path) -> None:
         assert of_service["ReadWritePaths"] == f"-{repository}"
         if daemon == "node":
             assert config.data.is_relative_to(f"/var/lib/{of_service['StateDirectory']}")
-            assert float(of_service["TimeoutStopSec"].removesuffix("s")) > config.drain_grace + config.stop_grace
+            assert float(of_service["TimeoutStopSec"].removesuffix("s")) > 2 * config.drain_grace
     assert ("Unit", "StartLimitIntervalSec", "0") in lines
 
 
@@ -181,7 +181,7 @@ def test_compose_has_three_nodes_and_two_coordinators(compose: dict[str, Any]) -
     assert both[0].repositories == {"default": REPOSITORY}
     assert {config.repository for config in configs} == {REPOSITORY}
     # /tmp is too small for a drill.
-    assert both[0].drill_directory.parent == both[0].spool_directory.parent == Path("/var/lib/quiesce")
+    assert both[0].spool_directory.parent == Path("/var/lib/quiesce")
     assert set(compose["services"]) == {*NODES, *COORDINATORS, "nightly-policy", "certificates"}
 
 
@@ -279,7 +279,8 @@ def test_image_sources_exist_and_are_not_ignored(compose: dict[str, Any], projec
     assert len(copied) > 7
     for path in copied:
         assert (project_root / path).exists()
-        assert path in kept
+        # Of core/native, only the sources are kept, not the output of a build.
+        assert any(Path(kept_path).is_relative_to(path) for kept_path in kept), path
 
 
 def test_the_alerts_fire_when_they_should(project_root: Path) -> None:
@@ -326,15 +327,30 @@ def test_the_dashboard_has_the_form_that_grafana_imports(project_root: Path) -> 
     assert len({panel["id"] for panel in board["panels"]}) == len(board["panels"])
 
 
+@pytest.fixture
+def distributions(project_root: Path) -> dict[str, dict[str, Any]]:
+    """The table `project` of each pyproject.toml, by the name of its distribution."""
+    paths = [project_root / folder / "pyproject.toml" for folder in (".", "core", "client")]
+    projects = [tomllib.loads(path.read_text())["project"] for path in paths]
+    return {project["name"]: project for project in projects}
+
+
+def test_distributions_and_chart_have_one_version(project_root: Path, distributions: dict[str, dict[str, Any]]) -> None:
+    version = YAML(typ="safe").load(project_root / "deploy/helm/quiesce/Chart.yaml")["version"]
+    assert {project["version"] for project in distributions.values()} == {version}
+    # They use each other's internal modules, so pip must not combine different versions.
+    assert f"quiesce=={version}" in distributions["quiesce-core"]["dependencies"]
+    assert f"quiesce=={version}" in distributions["quiesce-server"]["dependencies"]
+    assert f"quiesce-core=={version}" in distributions["quiesce-server"]["dependencies"]
+
+
 @pytest.mark.parametrize("lock", ["requirements.lock", "deploy/requirements.lock"])
-def test_the_lock_files_have_each_dependency_in_a_version_that_fits(project_root: Path, lock: str) -> None:
+def test_the_lock_files_have_each_dependency_in_a_version_that_fits(
+    project_root: Path, distributions: dict[str, dict[str, Any]], lock: str
+) -> None:
     pyproject = tomllib.loads((project_root / "pyproject.toml").read_text())
-    project = pyproject["project"]
-    client = tomllib.loads((project_root / "quiesce" / "pyproject.toml").read_text())["project"]
-    # The server needs the client of its own version, which comes from this repository.
-    assert client["version"] == project["version"]
-    project["dependencies"].remove(f"quiesce=={client['version']}")
-    wanted = [Requirement(text) for text in project["dependencies"] + client["dependencies"]]
+    requirements = [Requirement(text) for project in distributions.values() for text in project["dependencies"]]
+    wanted = [requirement for requirement in requirements if requirement.name not in distributions]
     if lock == "requirements.lock":
         wanted += [Requirement(text) for group in pyproject["dependency-groups"].values() for text in group]
     locked = re.findall(r"^([\w.-]+)==(\S+)", (project_root / lock).read_text(), re.MULTILINE)

@@ -1,4 +1,7 @@
-"""RocksDB with the options, column families and errors that Quiesce uses."""
+"""RocksDB with the options, column families and errors that Quiesce uses.
+
+Decision 0201 lists the faults of rocksdict that this module works around.
+"""
 
 from __future__ import annotations
 
@@ -21,6 +24,7 @@ from rocksdict import (
     Cache,
     Checkpoint,
     CompactOptions,
+    DataBlockIndexType,
     DBCompressionType,
     DBRecoveryMode,
     IngestExternalFileOptions,
@@ -108,8 +112,10 @@ class Cursor:
     So use `cursor.rows` each time, and never keep it in a variable.
     """
 
-    def __init__(self, rows: RdictIter) -> None:
+    def __init__(self, rows: RdictIter, upper_bound: bytes | None = None) -> None:
         self.rows = rows
+        # The iterator points into this object. See `Engine.open_iterator`.
+        self._upper_bound = upper_bound
 
     def close(self) -> None:
         """Release the iterator."""
@@ -258,6 +264,9 @@ class Engine:
         """Return an iterator over the current entries before the key `end`.
 
         It keeps RocksDB open even after `close`. For an engine that writes, use `open_cursor`.
+
+        The caller must keep a reference to `end` while it uses the iterator. rocksdict 0.3.29 keeps only a pointer, so
+        the iterator would otherwise compare keys with freed memory.
         """
         read_options = ReadOptions()
         read_options.set_iterate_upper_bound(end)
@@ -274,7 +283,7 @@ class Engine:
 
     def open_cursor(self, family: str, end: bytes) -> Cursor:
         """Return a cursor over the current entries before the key `end`. It is closed with the engine."""
-        cursor = Cursor(self.open_iterator(family, end))
+        cursor = Cursor(self.open_iterator(family, end), upper_bound=end)
         self._cursors.add(cursor)
         return cursor
 
@@ -672,6 +681,9 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     options.set_compression_type(DBCompressionType.lz4())
     options.set_write_buffer_size(memtable_bytes // (4 if large_memtable else 16))
     options.set_max_write_buffer_number(3)
+    # Most keys that are read are not in a memtable. A Bloom filter saves the search for them.
+    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_memtable_whole_key_filtering(True)
     options.set_db_write_buffer_size(memtable_bytes)
     options.set_max_total_wal_size(2 * memtable_bytes)
     # With these sizes, a compaction takes about half of the workspace at most.
@@ -694,6 +706,8 @@ def _build_options(cache: Cache | None, workspace_bytes: int, *, large_memtable:
     table.set_block_size(16 << 10)
     table.set_bloom_filter(10, False)
     table.set_format_version(5)
+    # A hash table in each block replaces the binary search for a single key.
+    table.set_data_block_index_type(DataBlockIndexType.binary_and_hash())
     # Otherwise each table has one block for its index, and one for its filter. With a million records in a table, they
     # are too large for the cache, and every read of a record would read them from the disk: 0.4 ms instead of 0.02 ms.
     table.set_index_type(BlockBasedIndexType.two_level_index_search())

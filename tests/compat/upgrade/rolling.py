@@ -15,7 +15,15 @@ from tests.robustness.crashes.harness import CrashHarness, InvariantViolated
 _SERVES_S = 90.0
 _RISES_S = 20.0
 _BACKUPS = 10
-_COMMANDS = ("nodes", "databases", "backup", "jobs", "snapshots verify latest", "drills run", "nodes transfer-leader")
+_COMMANDS = (
+    "nodes",
+    "databases",
+    "backup",
+    "jobs",
+    "repository check --snapshot latest",
+    "drill",
+    "nodes transfer-leader",
+)
 
 
 class Upgrade:
@@ -28,9 +36,6 @@ class Upgrade:
         self._cluster_ids: set[str] = set()
         cluster = field.cluster
         cluster.nodes = {node: build.daemon(daemon) for node, daemon in cluster.nodes.items()}
-        for coordinator in cluster.coordinators:
-            # Each one locks its directory.
-            coordinator.arguments += ["--drill-directory", str(coordinator.log.with_suffix(".drills"))]
         cluster.coordinators = [coordinator_build.daemon(daemon) for daemon in cluster.coordinators]
 
     def to(self, build: Build, count: int | None = None) -> None:

@@ -6,6 +6,7 @@ import itertools
 import json
 import time
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -37,7 +38,7 @@ def policies(cluster: Cluster, *arguments: str) -> Answer:
     return quiesce("policies", *arguments, "--coordinator", cluster.coordinator_address)
 
 
-def shown(cluster: Cluster, name: str) -> dict[str, object]:
+def shown(cluster: Cluster, name: str) -> dict[str, Any]:
     answer = policies(cluster, "show", name, "--output", "json")
     assert answer.code == 0, answer.error
     return dict(json.loads(answer.output))
@@ -144,5 +145,5 @@ def test_killed_coordinator_resumes_policy_run_after_restart(cluster: Cluster) -
     here, there = (open_repository(cluster.directory / name) for name in ("fresh", "offsite"))
     assert [one.snapshot_id for one in there.list_snapshots()] == [one.snapshot_id for one in here.list_snapshots()]
     address = ("--coordinator", cluster.coordinator_address)
-    assert quiesce("snapshots", "verify", "latest", "--repository", "offsite", *address).code == 0
+    assert quiesce("repository", "check", "offsite", "--snapshot", "latest", *address).code == 0
     policies(cluster, "delete", "daily", "--yes")

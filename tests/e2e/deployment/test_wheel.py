@@ -121,7 +121,7 @@ def test_wheel_has_exactly_its_packages(wheels: dict[str, Path], name: str, tag:
 def test_cluster_is_backed_up_drilled_and_restored(cluster: Installation) -> None:
     cluster.run(cluster.command, "databases", "create", "library")
     cluster.run(cluster.command, "backup")
-    cluster.run(cluster.command, "drills", "run")
+    cluster.run(cluster.command, "drill")
     restore = ("restore", "latest", "--repository", "cluster/repository", "--data", "restored")
     assert "Restored" in cluster.run(cluster.command, *restore)
 
@@ -140,7 +140,7 @@ def test_tutorial_program_runs_with_the_client_alone(cluster: Installation, clie
     example = program((ROOT / "docs/tutorial.md").read_text())
     assert example.expected
     assert not example.missing(run_program(example.text))
-    assert "quiesce-server" in run_program(_MATCHES_PROGRAM)
+    assert "quiesce-core" in run_program(_MATCHES_PROGRAM)
 
 
 def test_mypy_sees_the_types_of_the_client(client_environment: Path, tmp_path: Path) -> None:

@@ -60,8 +60,6 @@ _TIMEOUT_S = 15
 _POLL_S = 0.1
 _DAMAGE_ATTEMPTS = 10
 _LOST_LOG_ERRORS = (reasons.damaged_log, reasons.log_rolled_back)
-# Idle nodes spend much of their processor time on ticks. Heartbeats and elections have the shipped intervals.
-_NODE_OPTIONS = {"tick": "100ms", "heartbeat-ticks": "1", "election-ticks": "10"}
 
 
 class Outcome(StrEnum):
@@ -84,7 +82,7 @@ async def start_scenario(directory: Path, seed: int) -> AsyncIterator[Scenario]:
     """Run three nodes with continuous backup during the block."""
     # A segment has a sixteenth of this size. With the longer log, an older store can often catch up from its own log.
     log_retention = Random(seed).choice(["1MiB", "2MiB"])
-    cluster = Cluster(directory, node_options=_NODE_OPTIONS | {"log-retention": log_retention})
+    cluster = Cluster(directory, node_options={"log-retention": log_retention})
     async with contextlib.AsyncExitStack() as resources:
         resources.callback(cluster.kill)
         await asyncio.to_thread(cluster.start)

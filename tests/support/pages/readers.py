@@ -44,8 +44,8 @@ _RECORDING = bool(os.environ.get("RECORD"))
 _PATIENCE_S = 45 if _RECORDING else 120
 _READ_ONLY = re.compile(
     r"(\w+=\S+ )*quiesce (--context \S+ )?("
-    r"(audit|databases|drills|jobs|nodes|policies|snapshots)( (list|show|why)\b[^;]*| [-|][^;]*)?"
-    r"|(status|doctor|history|repository window)\b[^;]*)"
+    r"(audit|databases|jobs|nodes|policies|snapshots)( (list|show|why)\b[^;]*| [-|][^;]*)?"
+    r"|(status|doctor|history)\b[^;]*)"
 )
 _DAEMON = re.compile(r"quiesce (up|node|coordinator|web)( [^;]*)?")
 # The end of a command that starts a daemon in the background. The reader gives each daemon a log file anyway.
@@ -74,7 +74,7 @@ class Reader:
             "XDG_CONFIG_HOME": str(directory / "config"),
             "QUIESCE_CLUSTER": ",".join(f"127.0.0.1:{first + node}" for node in (1, 2, 3)),
             "QUIESCE_COORDINATOR": f"127.0.0.1:{first}",
-            "QUIESCE_NODE_ELECTION_TICKS": STABLE_LEADER["election-ticks"],
+            "QUIESCE_NODE_ELECTION_TIMEOUT": STABLE_LEADER["election-timeout"],
         }
 
     def follow(self, name: str) -> None:

@@ -1,4 +1,4 @@
-"""quiesce backup, and quiesce jobs, which lists, follows and cancels backups and recoveries."""
+"""quiesce backup: takes a snapshot, and shows its progress."""
 
 from __future__ import annotations
 
@@ -10,24 +10,19 @@ import click
 from quiesce import reasons
 from quiesce.client.blocking.coordinator import Backups
 from quiesce.client.coordinator.backups import DrainMode
-from quiesce.client.coordinator.recoveries import RECOVERY_ID_PREFIX
 from quiesce.errors import Unavailable
 from quiesce.rpc.conversion import stream_protos, to_protos
 from quiesce.text import format_size
 from quiesce.v1.backups_pb2 import BackupCandidate
-from quiesce.v1.jobs_pb2 import Job, JobProgress, JobState
-from quiesce_cli.json_forms import format_enum
+from quiesce.v1.jobs_pb2 import Job, JobProgress
 from quiesce_cli.terminal.clients import connect_coordinator
-from quiesce_cli.terminal.commands.backups.recover import follow_recovery, format_recovery
-from quiesce_cli.terminal.completion import complete_databases, complete_jobs, complete_nodes
+from quiesce_cli.terminal.completion import complete_databases, complete_nodes
 from quiesce_cli.terminal.formatting import (
     RepositoryWaitPrinter,
     build_snapshot_properties,
     format_diverged_nodes,
     format_drain_decision,
-    format_job,
     format_job_event,
-    format_job_problems,
     format_properties,
 )
 from quiesce_cli.terminal.options import (
@@ -37,10 +32,8 @@ from quiesce_cli.terminal.options import (
     LEASE_HELP,
     NAMED_REPOSITORY,
     SIZE,
-    TIMEOUT_S,
     MutatingCommand,
     coordinator_option,
-    count_option,
     names_option,
 )
 from quiesce_cli.terminal.output import Column, Output, StagedProgress, pass_output
@@ -196,100 +189,3 @@ def _show_backup_progress(output: Output, responses: Iterator[JobProgress], *, d
             output.print_message(f"The backup continues{when}. Follow it with: quiesce jobs show --watch {job.id}")
         raise
     return job
-
-
-@click.group(name="jobs", invoke_without_command=True)
-@coordinator_option
-@click.pass_context
-def jobs_group(ctx: click.Context, coordinator: str) -> None:
-    """List, show, watch and cancel backups and recoveries.
-
-    $ quiesce jobs
-    """
-    if ctx.invoked_subcommand is None:
-        ctx.invoke(list_jobs, coordinator=coordinator)
-
-
-@jobs_group.command(name="list")
-@count_option("--limit", type=click.IntRange(min=1), default=20, help="Maximum number of backups, and of recoveries.")
-@coordinator_option
-@pass_output
-def list_jobs(output: Output, limit: int, coordinator: str) -> None:
-    """List the backups and recoveries, the latest first.
-
-    $ quiesce jobs list --limit 5
-    """
-    client = connect_coordinator(coordinator, TIMEOUT_S)
-    jobs = [*to_protos(client.backups.list(limit=limit)), *to_protos(client.recoveries.list(limit=limit))]
-    columns: list[Column[Job]] = [
-        Column("id"),
-        Column("state", _describe_state),
-        Column("started", "started_ms", output.format_past_time),
-        Column("step", _get_step, wide=True),
-        Column("node", lambda job: job.backup.node_id or None, str, wide=True),
-        Column("error", format_job_problems),
-    ]
-    jobs.sort(key=lambda job: job.started_ms, reverse=True)
-    output.print_rows(jobs, columns, {"jobs": jobs})
-
-
-def _get_step(job: Job) -> str:
-    return job.recovery.progress.step or job.step
-
-
-def _describe_state(job: Job) -> str:
-    if job.state != JobState.JOB_STATE_RUNNING:
-        return format_enum(job, "state")
-    percentage = f" {job.progress.percent}%" if job.progress.total else ""
-    waiting = ", waiting for the repository" if job.progress.HasField("repository_wait") else ""
-    return f"running: {_get_step(job)}{percentage}{waiting}"
-
-
-def _resolve_job_id(backups: Backups, job_id: str) -> str:
-    """Return the id that an argument means. Without any job, `latest` stays, and the coordinator refuses it."""
-    return next((job.id for job in backups.list(limit=1)), job_id) if job_id == "latest" else job_id
-
-
-@jobs_group.command("show")
-@click.argument("job_id", shell_complete=complete_jobs)
-@click.option("--watch", is_flag=True, help="Follow the job to its end, and fail if it fails.")
-@coordinator_option
-@pass_output
-def show_job(output: Output, job_id: str, watch: bool, coordinator: str) -> None:
-    """Show or watch a job, or the `latest` backup.
-
-    $ quiesce jobs show job-20261218T183000Z-3fa9c1
-    """
-    if job_id.startswith(RECOVERY_ID_PREFIX):
-        recoveries = connect_coordinator(coordinator).recoveries
-        if watch:
-            follow_recovery(output, stream_protos(recoveries.watch(job_id)))
-            return
-        recovery = recoveries.get(job_id).proto
-        output.print_result(recovery, format_recovery(recovery))
-        return
-    backups = connect_coordinator(coordinator, TIMEOUT_S).backups
-    job_id = _resolve_job_id(backups, job_id)
-    if watch:
-        follow_backup(output, coordinator, stream_protos(backups.watch(job_id)), detailed=True)
-        return
-    job = backups.get(job_id).proto
-    output.print_result(job, format_job(job))
-
-
-@jobs_group.command("cancel", cls=MutatingCommand)
-@click.argument("job_id", shell_complete=complete_jobs)
-@coordinator_option
-@pass_output
-def cancel_job(output: Output, job_id: str, coordinator: str) -> None:
-    """Cancel a job. The replica of a backup returns to service.
-
-    $ quiesce jobs cancel job-20261218T183000Z-3fa9c1
-    """
-    if job_id.startswith(RECOVERY_ID_PREFIX):
-        recovery = connect_coordinator(coordinator).recoveries.cancel(job_id).proto
-        text = recovery.error.message or f"Recovery {recovery.id} had succeeded already."
-        output.print_result(recovery, text)
-        return
-    job = connect_coordinator(coordinator).backups.cancel(job_id).proto
-    output.print_result(job, f"Backup {job.id}: {format_enum(job, 'state')}.")
