@@ -147,7 +147,10 @@ run_machine() {
     await test -S /run/containerd/containerd.sock
     start $name-proxy kube-proxy --kubeconfig kubeconfig --proxy-mode nftables --cluster-cidr 10.244.0.0/16 --oom-score-adj 0 \
         --conntrack-max-per-core 0 --conntrack-tcp-timeout-established 0 --conntrack-tcp-timeout-close-wait 0
-    exec catatonit -- kubelet --kubeconfig kubeconfig --config $name/kubelet.yaml --node-ip 10.77.0.1$1
+    # A kubelet exits if it cannot find its Node in time, which can happen after `kubectl delete node`. It relies on a
+    # supervisor to start it again, as `Restart=always` does in the unit of kubeadm.
+    exec catatonit -- sh -c 'while true; do "$@"; echo "The kubelet exited with $?."; sleep 2; done' supervisor \
+        kubelet --kubeconfig kubeconfig --config $name/kubelet.yaml --node-ip 10.77.0.1$1
 }
 
 case ${1:?} in
