@@ -1,4 +1,4 @@
-"""The `quiesce` command and the web server. Start with `cli/main.py` and `web/server.py`.
+"""The `quiesce` command and the web server. Start with `terminal/main.py` and `web/server.py`.
 
 This is the top layer: no other package imports it. The coordinator runs `children/` in child processes, though.
 """

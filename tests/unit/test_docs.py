@@ -13,7 +13,7 @@ from quiesce_coordinator.policies.policies import format_suggested_policy
 from tests.support.pages.output import ALL_LINES, DRAFT_GAP
 from tests.support.pages.steps import steps
 
-PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
+PAGES = sorted({ROOT / "README.md", *ROOT.glob("[a-z]*/README.md"), *ROOT.glob("docs/**/*.md")})
 _LINK = re.compile(r"\]\(([^)\s]+)[^)]*\)")
 _HEADING = re.compile(r"^#+ +(.+)$", re.MULTILINE)
 
