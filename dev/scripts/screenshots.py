@@ -1,4 +1,4 @@
-"""Takes the pictures in docs/images from a real cluster: `python -m scripts.screenshots MINUTES`.
+"""Takes the pictures in docs/images from a real cluster: `python -m dev.scripts.screenshots MINUTES`.
 
 It writes for so many minutes, each of which is one bar of the time line.
 The same views at the width of a phone go to build/screenshots.

@@ -647,7 +647,8 @@ def wait_behind_slow_backup(site: Production) -> Case:
     site.run("policies", "run", _EXTRA_POLICY, "--wait")
 
     def list_manual_jobs() -> list[dict[str, str]]:
-        return [job for job in site.run_json("jobs")["jobs"] if job["state"] == "running" and not job["policy"]]
+        backups = site.run_json("jobs", "list", "--kind=backup")["jobs"]
+        return [job for job in backups if job["state"] == "running" and not job["policy"]]
 
     def start_slow_backup() -> bool:
         # It fails while the policy makes a backup.

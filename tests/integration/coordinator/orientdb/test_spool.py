@@ -1,4 +1,4 @@
-"""coordinator.orientdb: the bounds of its spool, and options that arrive as they were given."""
+"""Imports and exports in the coordinator: the bounds of the spool, and options that arrive as they were given."""
 
 from __future__ import annotations
 
