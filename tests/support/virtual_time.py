@@ -82,7 +82,7 @@ class JumpingLoop(asyncio.SelectorEventLoop):
             await asyncio.gather(*tasks, return_exceptions=True)
         await super().shutdown_asyncgens()
 
-    async def shutdown_default_executor(self, *_timeout: Any) -> None:  # type: ignore[override]
+    async def shutdown_default_executor(self, *_timeout: Any) -> None:
         # A timeout would expire at once.
         await super().shutdown_default_executor()
 

@@ -42,7 +42,7 @@ def answers_probe(pod: Pod, probe_name: str) -> bool:
 
 
 def wait_until_nodes_await_restore(site: HelmSite) -> None:
-    for pod in site.nodes:
+    for pod in site.node_pods:
         until(lambda: "waiting for a snapshot" in pod.daemon.tail(1), 30, f"{pod.name} waits")  # noqa: B023
         answers = [answers_probe(pod, name) for name in ("startupProbe", "livenessProbe", "readinessProbe")]
         assert answers == [True, True, False]
@@ -58,7 +58,7 @@ def run_job(site: HelmSite) -> str:
     job.start()
 
     def has_ended() -> bool:
-        assert all(answers_probe(pod, "livenessProbe") for pod in site.nodes)
+        assert all(answers_probe(pod, "livenessProbe") for pod in site.node_pods)
         return not job.running
 
     until(has_ended, 60, "the Job ends")
@@ -73,7 +73,7 @@ def recover_site(site: HelmSite, expected: dict[str, object], *options: str) -> 
     site.deploy(NAME)
     wait_until_nodes_await_restore(site)
     assert "Restored log position" in run_job(site)
-    for pod in site.nodes:
+    for pod in site.node_pods:
         until(partial(answers_probe, pod, "readinessProbe"), 30, f"{pod.name} is ready")
     site.run("policies", "update", POLICY, "--resume")
     with site.connect_application() as client:
@@ -99,7 +99,7 @@ def check_recovered_cluster(site: HelmSite) -> None:
 
 def test_lost_site_recovers_with_old_kit_after_key_rotation(site: HelmSite) -> None:
     write_and_back_up(site, 100)
-    key_file, old_kit = str(site.nodes[0].root / "key" / "repository.key"), site.kit.read_bytes()
+    key_file, old_kit = str(site.node_pods[0].root / "key" / "repository.key"), site.kit.read_bytes()
     for address in (site.repository, site.offsite):
         site.run("repository", "keys", "rotate", address, str(site.kit), "--yes", QUIESCE_KEY_FILE=key_file)
     site.kit.write_bytes(old_kit)
@@ -115,7 +115,7 @@ def test_lost_site_recovers_from_copy(site: HelmSite) -> None:
     check_recovered_cluster(site)
 
     # The values of the recovery stay. A pod that loses its volume still joins the running cluster.
-    pod = site.nodes[2]
+    pod = site.node_pods[2]
     pod.daemon.kill()
     shutil.rmtree(pod.root / "data" / "node-3")
     pod.daemon.start()
@@ -125,13 +125,13 @@ def test_lost_site_recovers_from_copy(site: HelmSite) -> None:
 def test_empty_volumes_wait_for_restore_without_recovery_values(site: HelmSite) -> None:
     expected = write_and_back_up(site, 100)
     site.kill()
-    for pod in site.nodes:
+    for pod in site.node_pods:
         shutil.rmtree(pod.root)
 
     # Without the key, a node cannot know whether there are snapshots.
     site.create_pods(NAME, "--set", "keySecret=missing")
-    site.nodes[0].daemon.start()
-    assert site.nodes[0].daemon.wait_for_failure() is reasons.repository_key_required
+    site.node_pods[0].daemon.start()
+    assert site.node_pods[0].daemon.wait_for_failure() is reasons.repository_key_required
 
     site.deploy(NAME)
     wait_until_nodes_await_restore(site)

@@ -116,9 +116,9 @@ class SqlDatabase:
                 cluster=rid.cluster,
                 position=rid.position,
                 version=record.version,
-                kind=int(record.kind),
+                kind=records_pb2.RecordKind.ValueType(record.kind),
                 body=record.body,
-            )  # type: ignore[arg-type]
+            )
             for rid, record in sorted(records.items())
         )
         self.cluster.drop_database(NAME)

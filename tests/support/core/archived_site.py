@@ -14,7 +14,7 @@ from quiesce.records.changes import ChangePosition
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.v1.changes_pb2 import StandbySource
 from quiesce.v1.history_pb2 import GetHistoryRequest, GetHistoryResponse
-from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport
+from quiesce.v1.recovery_job_pb2 import OnConflict, RecoverRequest, RecoveryReport, UndoSelection
 from quiesce_core.recovery.history import read_history
 from quiesce_core.recovery.undo import undo_statement
 from quiesce_core.recovery.undo_selection import resolve_undo
@@ -25,7 +25,8 @@ from quiesce_core.repository.snapshots.targets import find_snapshot
 from quiesce_core.snapshot.lineage import build_takeover
 from quiesce_core.snapshot.manifest import Takeover
 from quiesce_node.offline.restore import restore_node
-from tests.support.core.site import ADA, BOB, CY, NAME, Site
+from tests.support.cluster.database import NAME
+from tests.support.core.site import ADA, BOB, CY, Site
 from tests.support.nodes.changes import read_changes, set_change_log
 from tests.support.nodes.entries import Replica
 from tests.support.nodes.standby import promote
@@ -114,7 +115,8 @@ class ArchivedSite(Site):
         if flush:
             self.flush()
         selection = {name: options.pop(name, None) for name in ("user", "since_ms", "until_ms")}
-        request = RecoverRequest(undo={"statement_ids": [ids] if isinstance(ids, int) else ids, **selection}, **options)
+        undo = UndoSelection(statement_ids=[ids] if isinstance(ids, int) else ids, **selection)
+        request = RecoverRequest(undo=undo, **options)
         request.on_conflict = OnConflict.Value(f"ON_CONFLICT_{on_conflict.upper()}")
         resolve_undo(self.open_chain(), request, lambda _: True)
         self.last_request = request

@@ -127,7 +127,8 @@ class Site(SqlDatabase):
         attempt = self.attempt = replace(earlier, job_id=f"recovery-{self.replica.state.applied}", changes=[])
         self.changes = attempt.changes
         self.cluster.calls.clear()
-        return self.cluster.run_with_client(lambda client: engine(client, point, request, attempt))
+        report: RecoveryReport = self.cluster.run_with_client(lambda client: engine(client, point, request, attempt))
+        return report
 
     def get(self, rids: Sequence[RID]) -> list[RawRecord]:
         with self.cluster.open_store() as view:

@@ -120,7 +120,7 @@ class HelmSite(Production):
         }
 
     @property
-    def nodes(self) -> list[Pod]:
+    def node_pods(self) -> list[Pod]:
         return [self.pods[f"quiesce-{ordinal}"] for ordinal in range(self.objects[NODE_SET]["spec"]["replicas"])]
 
     @property

@@ -16,7 +16,6 @@ from quiesce_node.raft.log import INITIAL_INDEX, HardState, StoredEntry
 from quiesce_node.raft.startup import align_log_with_store, recover_log
 from quiesce_node.state import ReplicatedState
 from tests.support.nodes.entries import (
-    Entry,
     alter,
     command,
     copy_open_store,
@@ -41,7 +40,7 @@ def _varint(number: int) -> bytes:
     return out + bytes((number,))
 
 
-def to_stored_entry(log_entry: Entry) -> StoredEntry:
+def to_stored_entry(log_entry: CommittedEntry) -> StoredEntry:
     """Return an entry as raft-rs encodes it (eraftpb.Entry); a change of the members is a ConfChangeV2's context."""
     head = b"\x10" + _varint(log_entry.term) + b"\x18" + _varint(log_entry.index)
     field = b"\x22"
@@ -92,7 +91,7 @@ class KilledNode:
     """A directory, and all that was acknowledged there."""
 
     path: Path
-    entries: list[Entry]
+    entries: list[CommittedEntry]
     epoch: int
 
 
@@ -134,7 +133,7 @@ def make_killed_node(directory: Path) -> KilledNode:
     state = ReplicatedState(live, 1)
     state.on_checkpoint = lambda _, log_position: data.record_log_position(log_position)
     write_identity(live, NodeIdentity(1, "shop", MEMBERS, cluster_name="shop"))
-    entries: list[Entry] = []
+    entries: list[CommittedEntry] = []
     epoch = 0
 
     def put(*these: peer_pb2.Command) -> list[tuple[int, peer_pb2.Outcome]]:

@@ -6,7 +6,6 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from quiesce.internal.v1 import checkpoints_pb2, peer_pb2
 from quiesce.v1 import databases_pb2 as db
 from quiesce.v1 import node_pb2, records_pb2
 from quiesce_node.index_build.steps import iter_build_steps
+from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import ReplicatedState
 from quiesce_node.store import SnapshotReader, keys
 from quiesce_node.store.engine import FAMILIES, PAGES
@@ -30,15 +30,8 @@ CLIENT_COMMANDS = {"write", "create_database", "drop_database", "alter_schema", 
 ABOUT_EARLIER_COPIES = {"SESSION_EXPIRED", "OUTCOME_FORGOTTEN"}
 
 
-@dataclass(frozen=True)
-class Entry:
-    index: int
-    term: int
-    data: bytes
-
-
-def entry(index: int, *commands: peer_pb2.Command, term: int = 1) -> Entry:
-    return Entry(index, term, peer_pb2.LogEntry(commands=commands).SerializeToString() if commands else b"")
+def entry(index: int, *commands: peer_pb2.Command, term: int = 1) -> CommittedEntry:
+    return CommittedEntry(index, term, peer_pb2.LogEntry(commands=commands).SerializeToString() if commands else b"")
 
 
 def command(time_ms: int = 0, **kind: Any) -> peer_pb2.Command:
@@ -87,7 +80,7 @@ def delete(cluster: int, position: int, version: int | None = None) -> records_p
     )
 
 
-def write(*operations: records_pb2.Operation, database: str = "people", time_ms: int = 0, **session: int) -> Any:
+def write(*operations: records_pb2.Operation, database: str = "people", time_ms: int = 0, **session: Any) -> Any:
     request = records_pb2.WriteRequest(database=database, operations=operations, **session)
     return command(time_ms, write=request)
 
@@ -189,7 +182,7 @@ class Replica:
         self.directory = directory
         self.node_id = node_id
         self.state = ReplicatedState(directory, node_id, files)
-        self.log: list[Entry] = []
+        self.log: list[CommittedEntry] = []
 
     def __call__(self, *commands: peer_pb2.Command) -> list[peer_pb2.Outcome]:
         """Apply one entry; return the outcomes of its commands."""

@@ -16,12 +16,12 @@ from quiesce_core.snapshot.manifest import Ancestor
 from quiesce_node.data_directory import DataDirectory, NodeIdentity, read_identity
 from quiesce_node.offline.salvage import read_survivor, salvage_node
 from quiesce_node.offline.salvage import salvage_node as salvage_function
+from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.raft.startup import recover_log
 from quiesce_node.state import ReplicatedState
 from tests.support.errors import raises_error
 from tests.support.nodes.directories import MEMBERS, make_survivor_node, read_tree
 from tests.support.nodes.entries import (
-    Entry,
     acquire_lease,
     alter,
     command,
@@ -110,7 +110,7 @@ def test_a_write_that_is_sent_again_is_applied_once(tmp_path: Path) -> None:
     assert again[0][1].write.written
 
 
-def make_next_entry(state: ReplicatedState, *commands: peer_pb2.Command) -> Entry:
+def make_next_entry(state: ReplicatedState, *commands: peer_pb2.Command) -> CommittedEntry:
     return entry(state.applied[0] + 1, *commands, term=4)
 
 

@@ -12,10 +12,10 @@ from hypothesis import strategies as st
 from quiesce.errors import QuiesceError, Scope
 from quiesce.internal.v1 import peer_pb2
 from quiesce.v1 import databases_pb2 as db
+from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import ReplicatedState, commands, replicated_state
 from quiesce_node.store import index_entries
 from tests.support.nodes.entries import (
-    Entry,
     Replica,
     alter,
     command,
@@ -36,7 +36,7 @@ from tests.support.nodes.hostile_commands import COMMANDS, LOOKUP_KEYS, prelude
 from tests.support.sampling import examples, sample
 
 
-def apply_all(state: ReplicatedState, entries: list[Entry]) -> list[peer_pb2.Outcome]:
+def apply_all(state: ReplicatedState, entries: list[CommittedEntry]) -> list[peer_pb2.Outcome]:
     return [outcome for _, outcome in state.apply(entries)]
 
 

@@ -17,11 +17,11 @@ from quiesce.errors import DamagedStore, DiskFailed
 from quiesce.v1 import databases_pb2, records_pb2
 from quiesce_core.base import durable_files
 from quiesce_node.data_directory import DataDirectory
+from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import ReplicatedState, replicated_state
 from quiesce_node.store import CheckpointReader
 from quiesce_node.store.engine import Engine
 from tests.support.nodes.entries import (
-    Entry,
     Replica,
     acquire_lease,
     adopt,
@@ -51,7 +51,7 @@ from tests.support.sampling import examples
 # --- determinism
 
 
-def generate_entries(seed: int) -> list[Entry]:
+def generate_entries(seed: int) -> list[CommittedEntry]:
     """A log with some of everything, failures included."""
     rng = random.Random(seed)
     entries = [
@@ -118,7 +118,7 @@ def test_missing_entry_is_noticed(tmp_path: Path) -> None:
     with pytest.raises(DamagedStore, match="6 is missing before 7"):
         state.apply([entry(7)])
     with pytest.raises(DamagedStore, match="entry 6"):
-        state.apply([Entry(6, 1, b"\xff\xff")])
+        state.apply([CommittedEntry(6, 1, b"\xff\xff")])
 
 
 CRASH = """
@@ -180,7 +180,7 @@ class _Crash(BaseException):
     """Nothing may catch the end of a process."""
 
 
-def _crash_at_write(state: ReplicatedState, number: int, last: Entry, monkeypatch: pytest.MonkeyPatch) -> bool:
+def _crash_at_write(state: ReplicatedState, number: int, last: CommittedEntry, monkeypatch: pytest.MonkeyPatch) -> bool:
     left = number
     engine = state.store.engine
     real = engine.write

@@ -13,10 +13,10 @@ from quiesce.v1 import records_pb2
 from quiesce_core.schema import changes
 from quiesce_node import levels
 from quiesce_node.api.validation import validate_alter_request
+from quiesce_node.raft.applier import CommittedEntry
 from quiesce_node.state import commands, databases
 from tests.support.errors import raises_error
 from tests.support.nodes.entries import (
-    Entry,
     Replica,
     command,
     create,
@@ -58,7 +58,7 @@ def test_a_node_stops_before_an_entry_of_a_newer_version(
 ) -> None:
     before, index = dump_store(replica.state.store, progress=True), replica.state.applied[0] + 1
     known = write(create("Person", name="Bob"))
-    entry = Entry(index, 1, peer_pb2.LogEntry(commands=[known, newer_commands()[problem]]).SerializeToString())
+    entry = CommittedEntry(index, 1, peer_pb2.LogEntry(commands=[known, newer_commands()[problem]]).SerializeToString())
     for _ in range(2):
         with raises_error(reasons.upgrade_required, match=problem) as raised:
             replica.state.apply([entry])
@@ -75,8 +75,8 @@ def test_a_node_stops_before_an_entry_of_a_newer_version(
 def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None:
     index = replica.state.applied[0] + 1
     entries = [
-        Entry(index, 1, peer_pb2.LogEntry(commands=[write(create("Person"))]).SerializeToString()),
-        Entry(index + 1, 1, peer_pb2.LogEntry(commands=[command()]).SerializeToString()),
+        CommittedEntry(index, 1, peer_pb2.LogEntry(commands=[write(create("Person"))]).SerializeToString()),
+        CommittedEntry(index + 1, 1, peer_pb2.LogEntry(commands=[command()]).SerializeToString()),
     ]
     with raises_error(reasons.upgrade_required):
         replica.state.apply(entries)
@@ -88,7 +88,7 @@ def test_entries_before_it_are_applied_after_a_restart(replica: Replica) -> None
 def test_an_entry_that_another_library_encoded_is_applied(replica: Replica) -> None:
     # The number 1 in two bytes.
     time = tick(0).SerializeToString() + b"\x10\x81\x00"
-    entry = Entry(replica.state.applied[0] + 1, 1, b"\x0a" + bytes([len(time)]) + time)
+    entry = CommittedEntry(replica.state.applied[0] + 1, 1, b"\x0a" + bytes([len(time)]) + time)
     assert len(replica.state.apply([entry])) == 1
 
 
