@@ -325,7 +325,7 @@ def _encode_float(value: Any) -> bytes:
 
 def _encode_decimal(value: Any) -> bytes:
     """Encode sign, exponent of the first digit, and digits without trailing zeros; complemented if negative."""
-    if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
+    if isinstance(value, bool) or not isinstance(value, (Decimal, int, float)):
         raise InvalidKeyValue(f"{_format_value(value)} is not a number")
     if type(value) is int and 0 < value < _SIGN:
         # The most common numbers need no Decimal, which is slow.

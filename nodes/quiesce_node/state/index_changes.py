@@ -61,15 +61,20 @@ class IndexChanges:
         """
         indexes = write_set.indexes
         added = list(self._added)
+        released_keys: list[tuple[bytes, bytes]] = []
         for (_, rid), (index, old, new) in self._touched.items():
             for key in _subtract_keys(old, new):
-                if not index.unique or write_set.get_index_entry(key) == rid:
+                if index.unique:
+                    released_keys.append((key, rid))
+                else:
                     indexes[key] = None
                 if index.is_building:
                     # The checkpoint of the build may still have this entry.
                     indexes[tombstone_key(key, rid if index.unique else b"")] = b""
             new_keys = _subtract_keys(new, old)
             added.append((index, new_keys, [rid] * len(new_keys)))
+        if released_keys:
+            _release_unique_keys(write_set, released_keys)
         for index, new_keys, rids in _group_by_index(added):
             if index.unique:
                 indexes.update(_claim_unique_keys(write_set, index, new_keys, rids))
@@ -87,6 +92,15 @@ def _group_by_index(added: list[_AddedKeys]) -> list[_AddedKeys]:
     return list(groups.values())
 
 
+def _release_unique_keys(write_set: WriteSet, released_keys: list[tuple[bytes, bytes]]) -> None:
+    """Remove the entry of each pair (key, record id), unless another record has taken the key in a DICTIONARY index."""
+    # One read in the order of the keys is much faster than a read for each key.
+    holders = write_set.get_index_entries(sorted(key for key, _ in released_keys))
+    for key, rid in released_keys:
+        if holders[key] == rid:
+            write_set.indexes[key] = None
+
+
 def _claim_unique_keys(write_set: WriteSet, index: IndexPlan, keys: list[bytes], rids: list[bytes]) -> Changes:
     """Return the unique keys with the records that get them. Raises DuplicateKey."""
     holders = write_set.get_index_entries(keys)
@@ -99,7 +113,7 @@ def _claim_unique_keys(write_set: WriteSet, index: IndexPlan, keys: list[bytes],
 
 
 def _subtract_keys(entries: list[bytes], excluded_keys: list[bytes]) -> list[bytes]:
-    if not excluded_keys:
-        return entries
     excluded = set(excluded_keys)
+    if excluded.isdisjoint(entries):
+        return entries
     return [entry for entry in entries if entry not in excluded]
