@@ -16,7 +16,7 @@ import pytest
 
 from dev.harness.cluster import free_port_range
 from dev.harness.daemon import Daemon
-from dev.harness.paths import PACKAGE_FOLDERS, ROOT, locate_module
+from dev.harness.paths import ROOT, locate_module
 from tests.support.pages.steps import program, with_ports
 
 pytestmark = [pytest.mark.xdist_group("wheels"), pytest.mark.timeout(600)]
@@ -90,7 +90,7 @@ def cluster(wheels: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -
     # environment.
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib"))
     # A user's files in the current directory must not hide our packages from child processes.
-    for name in ("nodes", "coordinator", *PACKAGE_FOLDERS):
+    for name in ("nodes", "coordinator", *WHEEL_PACKAGES["quiesce_server"]):
         (cluster.directory / f"{name}.py").write_text("raise SystemExit('the wrong module')")
     up = Daemon(
         ["up", "--data", "cluster", "--first-port", str(cluster.first_port), "-o", "json"],

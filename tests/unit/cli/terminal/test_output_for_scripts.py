@@ -57,7 +57,7 @@ def test_single_object_has_top_level_fields(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def test_a_change_names_the_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking, "Policies", StubClient(pause=POLICY))
+    monkeypatch.setattr(blocking, "Policies", StubClient(update=POLICY))
     found = yaml.safe_load(
         capture_output(["policies", "update", "nightly", "--pause", "--coordinator=localhost:1", "-o", "yaml"])
     )
