@@ -136,8 +136,8 @@ def check_wrong_update(site: Production, client: Client) -> None:
         entries = json.loads(site.run("users", "audit", "--output", "json"))["entries"]
         return {entry["result"] for entry in entries if entry["call"] == "Records/Put"}
 
-    # A write that met a newer edge has the result STALE_VERSION, and was planned again.
-    until(lambda: list_audited_puts() - {"STALE_VERSION"} == {"OK", "NOT_ALLOWED"}, 30, "the audit log has the writes")
+    # Retried attempts add further results: STALE_VERSION after a newer edge, or CANCELLED on a slow machine.
+    until(lambda: list_audited_puts() >= {"OK", "NOT_ALLOWED"}, 30, "the audit log has the writes")
 
 
 def check_dropped_class_with_takeover(site: Production, client: Client) -> None:

@@ -111,8 +111,10 @@ def test_dead_standby_is_an_alarm_and_switchover_waits_for_the_copy(
 
     demotion = json.loads(first_site.run("standby", "demote", "--yes", "--output", "json"))
     assert demotion["warnings"] == []
+    # The old primary refuses reads as soon as it learns of the promotion.
+    final_tags = first_site.read_tags()
     second_site.run("standby", "promote", "--after", demotion["token"])
-    assert second_site.read_tags() == first_site.read_tags()
+    assert second_site.read_tags() == final_tags
     wait_for_report(primary, lambda report: report.standbys[0].role == CLUSTER_ROLE_PRIMARY, "it shows the new role")
     assert not json.loads(second_site.try_run("status", "--output", "json").output)["expected_standbys"]
     first_site.run("repository", "check", str(offsite))
