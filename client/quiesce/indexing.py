@@ -162,6 +162,10 @@ MAX_KEY_BYTES = 16_384
 _MAX_EXPONENT = 1 << 40
 _DIGIT_CHARACTERS = bytes.maketrans(bytes(range(10)), b"0123456789")
 _COMPLEMENTS = bytes(reversed(range(256)))
+# The sign and the exponent of a positive 64-bit integer, by its number of digits.
+_POSITIVE_HEADERS = tuple(b"\x02" + _I64.pack(digit_count + _SIGN) for digit_count in range(len(str(_SIGN)) + 1))
+# The type tag of a number in a key of type ANY.
+_UNTYPED_NUMBER = b"\x20"
 _TERMINATOR = b"\x00\x00"
 # A string of this many characters is always within the limit, whatever its characters are.
 _SHORT_STRING_CHARACTERS = MAX_KEY_BYTES // 4 - 4
@@ -224,6 +228,15 @@ def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
             return VALUE + value.encode() + _TERMINATOR
 
         return encode_string
+    if key_type in ("DECIMAL", "ANY"):
+        prefix = VALUE + _UNTYPED_NUMBER if key_type == "ANY" else VALUE
+
+        def encode_number(value: Any) -> bytes:
+            if type(value) is int and 0 < value < _SIGN:
+                return prefix + _encode_positive_integer(value)
+            return encode_generic(value)
+
+        return encode_number
     return encode_generic
 
 
@@ -323,14 +336,18 @@ def _encode_float(value: Any) -> bytes:
     return _I64.pack(bits ^ _ALL_BITS if bits & _SIGN else bits ^ _SIGN)
 
 
+def _encode_positive_integer(value: int) -> bytes:
+    """Encode the most common numbers like `_encode_decimal`, but without the slow conversion to Decimal."""
+    digits = b"%d" % value
+    return _POSITIVE_HEADERS[len(digits)] + digits.rstrip(b"0") + b"\x00"
+
+
 def _encode_decimal(value: Any) -> bytes:
     """Encode sign, exponent of the first digit, and digits without trailing zeros; complemented if negative."""
     if isinstance(value, bool) or not isinstance(value, (Decimal, int, float)):
         raise InvalidKeyValue(f"{_format_value(value)} is not a number")
     if type(value) is int and 0 < value < _SIGN:
-        # The most common numbers need no Decimal, which is slow.
-        text = b"%d" % value
-        return b"\x02" + _I64.pack(len(text) + _SIGN) + text.rstrip(b"0") + b"\x00"
+        return _encode_positive_integer(value)
     try:
         number = value if isinstance(value, Decimal) else Decimal(value)
         negative, digits, exponent = number.as_tuple()
@@ -384,11 +401,11 @@ def _decode_base64(value: Any) -> bytes:
 
 def _encode_untyped(field: KeyField, value: Any) -> bytes:
     if type(value) is int:
-        return b"\x20" + _encode_decimal(value)
+        return _UNTYPED_NUMBER + _encode_decimal(value)
     if isinstance(value, bool):
         return b"\x11" if value else b"\x10"
     if isinstance(value, int | float | Decimal):
-        return b"\x20" + _encode_decimal(value)
+        return _UNTYPED_NUMBER + _encode_decimal(value)
     if isinstance(value, str):
         return b"\x30" + _encode_string(field, value)
     raise InvalidKeyValue("an object or a list cannot be a key")

@@ -382,6 +382,7 @@ KNOWN_CASES = (
     Case("update", "text", 980, "other", indexes=3, key_type="LONG", index_type="UNIQUE", properties=20),
     Case("update", "text", 980, "other", classes=2_000, indexes=3, key_type="LONG", index_type="UNIQUE", properties=20),
     Case("update", "fractions", 980, "repeated", indexes=3),
+    Case("update", "fractions", 980, "repeated", indexes=3, index_type="UNIQUE"),
     Case("update", "fractions", 980, constraint="bounds"),
     Case("update", "fractions", 980, constraint="respelled"),
     Case("update", "fractions", RECORD_BYTES - 200, operations=1, constraint="respelled"),

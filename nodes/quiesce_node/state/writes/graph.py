@@ -20,7 +20,7 @@ from quiesce import reasons
 from quiesce.errors import InvalidRequest, QuiesceError, UnknownRecord
 from quiesce.indexing import IndexPlan, plan_index
 from quiesce.limits import RECORD_BYTES
-from quiesce.records.types import FORBIDDEN_NAME_CHARACTERS, MAX_CLUSTER_ID, MAX_POSITION
+from quiesce.records.types import EDGE_FIELD_PREFIXES, FORBIDDEN_NAME_CHARACTERS, MAX_CLUSTER_ID, MAX_POSITION
 from quiesce.v1.changes_pb2 import LinkChange
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, Record, Unlink, VertexKey, VertexMerge
 from quiesce_core._native import (
@@ -56,7 +56,6 @@ _DATABASE_BYTES = keys.DATABASE.size
 _CHUNK_BYTES = 64 << 10
 # Errors shorten longer field names, because sessions store the errors.
 _NAME_CHARACTERS = 200
-_EDGE_PREFIXES = ("out_", "in_")
 _QUOTED_LINK = re.compile(rb'"#([0-9]{1,5}):([0-9]{1,19})"')
 _decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 
@@ -161,7 +160,7 @@ class GraphWriter:
         vertex = ENTRY_RID.pack(written.cluster, written.position)
         self._draft.budget.pay_for_merged_links(len(merge.removed) + len(merge.added))
         for link in (*merge.removed, *merge.added):
-            if not link.field.startswith(_EDGE_PREFIXES) or not FORBIDDEN_NAME_CHARACTERS.isdisjoint(link.field):
+            if not link.field.startswith(EDGE_FIELD_PREFIXES) or not FORBIDDEN_NAME_CHARACTERS.isdisjoint(link.field):
                 raise InvalidRequest(detail=f"`{link.field[:_NAME_CHARACTERS]}` is not the name of an edge field")
             if link.target.cluster > MAX_CLUSTER_ID or link.target.position > MAX_POSITION:
                 raise InvalidRequest(detail=f"#{link.target.cluster}:{link.target.position} is not a valid record id")
@@ -428,7 +427,9 @@ def _split_fields(body: bytes) -> tuple[dict[str, msgspec.Raw], set[str]]:
     fields = _decode_fields(body)
     entries = (msgspec.json.decode(fields.get("@fieldTypes", b"null"), type=str | None) or "").split(",")
     values = {name: value for name, value in fields.items() if not name.startswith("@")}
-    types = {entry for entry in entries if entry.partition("=")[0] in values and not entry.startswith(_EDGE_PREFIXES)}
+    types = {
+        entry for entry in entries if entry.partition("=")[0] in values and not entry.startswith(EDGE_FIELD_PREFIXES)
+    }
     return values, types
 
 
