@@ -26,6 +26,7 @@ from queue import SimpleQueue
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from quiesce.errors import QuiesceError
+from quiesce_core.base import event_log
 from quiesce_core.base.allocator import keep_freed_memory
 from quiesce_core.base.parent_death import set_parent_death_signal
 
@@ -84,7 +85,7 @@ class ProcessPool(Generic[Task, Result]):
 
     Args:
         run: returns or yields the results of one task.
-        count: the number of processes. If the system refuses some, the pool works with fewer.
+        count: the number of processes. If the system refuses some, the pool logs a warning and works with fewer.
         start_method: a fork inherits the modules and open files at almost no cost, but `run` must not use anything
             that another thread may have locked. "spawn" starts a new interpreter, and pickles `run`.
         on_wait: is called regularly during a wait for results, and may raise an error to end the wait.
@@ -104,7 +105,7 @@ class ProcessPool(Generic[Task, Result]):
         self._on_wait = on_wait
         self._timeout_s = timeout_s
         self._members: deque[_PoolMember] = deque()
-        with contextlib.suppress(OSError):
+        with event_log.warn_on_error("could not start a worker process, continuing with fewer", OSError):
             for _ in range(count):
                 self._members.append(self._start_member(start_method))
 

@@ -64,7 +64,10 @@ def start_in_thread(call: Callable[[], Result], on_end: Callable[[], None] = lam
 
 @contextlib.asynccontextmanager
 async def limit_repository_wait(repository: str, timeout_s: float) -> AsyncIterator[None]:
-    """End the block with RepositoryStalled after `timeout_s`, even if the repository is only slow."""
+    """End the block with RepositoryStalled after `timeout_s`, even if the repository is only slow.
+
+    Any TimeoutError in the block, such as ETIMEDOUT from a network file system, is attributed to the repository.
+    """
     try:
         async with asyncio.timeout(timeout_s):
             yield

@@ -107,8 +107,11 @@ def test_process_inherits_the_priority_and_dies_with_its_parent(start_method: st
         list(pool.submit([signal.pause]))
 
 
-def test_caller_runs_the_tasks_if_no_process_can_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_caller_runs_the_tasks_if_no_process_can_start(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     monkeypatch.setattr(os, "fork", Mock(side_effect=BlockingIOError))
     with closing(ProcessPool(iter, 2, "fork")) as pool:
         assert not pool.has_capacity()
         assert list(pool.submit("ab")) == ["a", "b"]
+    assert "could not start a worker process" in caplog.text
