@@ -24,15 +24,19 @@ from typing import Any
 
 import grpc.aio
 import structlog
+from grpc_health.v1.health_pb2 import HealthCheckRequest
+from grpc_health.v1.health_pb2_grpc import HealthStub
 
 from quiesce import reasons
 from quiesce.client.calls import LOST_ATTEMPT
 from quiesce.client.connections import ConnectionPool
 from quiesce.errors import (
     CoordinatorNotLeader,
+    DeadlineExceeded,
     JobTakenOver,
     OutcomeUnknown,
     QuiesceError,
+    ServerOverloaded,
     Unavailable,
     wrap_errors_after_change,
 )
@@ -66,7 +70,7 @@ _POLL_S = 0.2
 _LEASE_STATES_OF_LIVE_LEADER = 4
 # The handlers on the leader have their own, shorter time limits. An upload is silent for the longest time.
 _SILENCE_S = 2 * UPLOAD_S
-_CONNECT_S = 2.0
+_PROBE_TIMEOUT_S = 2.0
 _PROGRESS_TIMEOUT_S = 2.0
 # A replaced leader that is alive answers within this time. Without its answer, the outcome of the call is unknown.
 _LAST_RESPONSE_S = 3.0
@@ -235,24 +239,42 @@ class _IncomingCall:
     async def _send(self, address: str) -> AsyncGenerator[Any, None]:
         connections = self._forwarder.connections
         call = self._build_call()
+        if call.method.is_upload or call.idempotency is Idempotency.NOT_IDEMPOTENT:
+            await self._probe_leader(address)
         if not call.method.is_stream:
             yield await connections.call(address, call, _SILENCE_S)
             return
         if call.method.is_upload:
-            # The caller's messages can be read only once, so wait for a connection before reading the first one.
-            await self._connect(address)
+            # The caller's messages can be read only once.
             self._can_start_again = False
             call.request = self._read_upload()
         async with contextlib.aclosing(connections.stream(address, call, _SILENCE_S)) as responses:
             async for response in responses:
                 yield response
 
-    async def _connect(self, address: str) -> None:
+    async def _probe_leader(self, address: str) -> None:
+        """Check that the leader answers, before sending a call that cannot be repeated.
+
+        After a power cut on the leader's machine, an open connection looks healthy for up to 10 s. A call sent during
+        that time would have an unknown outcome, whereas a call that was never sent can wait for the takeover.
+        """
+        remaining_s = self._context.time_remaining()
+        # The caller must learn before its deadline that a retry is safe.
+        timeout_s = _PROBE_TIMEOUT_S if remaining_s is None else min(_PROBE_TIMEOUT_S, remaining_s / 2)
         try:
-            async with asyncio.timeout(_CONNECT_S):
-                await self._forwarder.connections.get_connection(address).channel.channel_ready()
-        except TimeoutError:
-            error = Unavailable(addresses=address, seconds=f"{_CONNECT_S:g}", detail="failed to connect")
+            await self._forwarder.connections.call_unary(
+                address,
+                lambda connection: HealthStub(connection.channel).Check,
+                HealthCheckRequest(),
+                "health check",
+                timeout_s,
+            )
+        except ServerOverloaded:
+            # The leader is alive. The limits for anonymous health checks do not apply to the real call.
+            return
+        except (Unavailable, DeadlineExceeded) as failure:
+            detail = failure.fields.get("detail") or "it did not answer a health check"
+            error = Unavailable(addresses=address, seconds=f"{timeout_s:g}", detail=detail)
             error.never_sent = True
             raise error from None
 

@@ -151,6 +151,24 @@ def test_calls_to_the_follower_survive_the_loss_of_the_leader(cluster: Cluster, 
     cluster.start()
 
 
+def test_call_that_cannot_be_repeated_waits_for_the_successor_of_a_silent_leader(cluster: Cluster) -> None:
+    token = create_token(cluster, "scheduler", "admin")
+    leader = cluster.coordinators[find_leading_coordinator(cluster)]
+    follower = find_follower_address(cluster)
+
+    def run_missing_policy() -> str:
+        return GrpcurlCall(cluster, follower, token, "quiesce.v1.Policies/Run", {"name": "missing"}).finish().error
+
+    # This opens the connection between the coordinators. As after a power cut, it stays open when the leader stops.
+    assert "UNKNOWN_POLICY" in run_missing_policy()
+    leader.pause()
+    try:
+        assert "UNKNOWN_POLICY" in run_missing_policy()
+    finally:
+        leader.kill()
+        cluster.start()
+
+
 def test_error_names_a_leader_that_runs_but_cannot_be_reached(tmp_path: Path) -> None:
     cluster = Cluster(tmp_path, size=1, coordinators=2)
     addresses = cluster.coordinator_address.split(",")
