@@ -32,7 +32,7 @@ from quiesce_coordinator.policies.timetable import RunRetry
 from quiesce_coordinator.repositories.access import RepositoryHandle
 from quiesce_coordinator.repositories.lineage import LineageDecisions, WindowMark
 from quiesce_coordinator.repositories.threads import stop_on_exit
-from quiesce_coordinator.upkeep.archive_state import ArchiveStateStore
+from quiesce_coordinator.upkeep.archive_state import ArchiveState, ArchiveStateStore
 from quiesce_coordinator.upkeep.queue import (
     ARCHIVING_ROLES,
     UpkeepContext,
@@ -213,7 +213,7 @@ class RepositoryMonitor:
         lineage = await self._context.lineage_checker.fetch_lineage()
         decisions = await self._context.lineage_checker.load_decisions()
         continuous, archive = find_continuous_policy(policies), await self._archives.load_state()
-        timeline_id, since_ms = decisions.get_timeline_id(lineage.cluster_id), archive.since_ms if archive else 0
+        timeline_id = decisions.get_timeline_id(lineage.cluster_id)
         await self._repositories.known.load()
 
         def read_window(repository: Repository) -> tuple[RecoveryWindow, RepositoryInventory, WindowPromise]:
@@ -252,9 +252,7 @@ class RepositoryMonitor:
         self._missing[watch.location] = inventory.missing
         if continuous is not None:
             watch.timeline = window.timelines[timeline_id]
-            window_ms, has_begun = continuous.spec.continuous_ms, bool(archive and archive.progress)
-            accepted = decisions.accepted_losses.get(watch.location, WindowMark())
-            watch.promise = WindowPromise(since_ms, window_ms, accepted, history.earlier, has_begun, history.end)
+            watch.promise = _build_promise(watch.location, history, continuous, archive, decisions)
             await self._store_window(watch)
         unusable_ids = {*window.damaged_ids, *window.damaged_manifests, *inventory.missing}
         for policy in own:
@@ -275,8 +273,38 @@ class RepositoryMonitor:
     async def _extend_window(self, watch: _Watch) -> None:
         async with watch.lock:
             with postpone_on_error():
+                if watch.timeline is None:
+                    await self._load_timeline_if_demoted(watch)
                 await self._look_for_takeover(watch)
                 await self._store_window(watch)
+
+    async def _load_timeline_if_demoted(self, watch: _Watch) -> None:
+        """Read the timeline of a demoted cluster from a repository.
+
+        Normally a check loads it, but a demoted cluster runs no checks. Its recovery window would never advance again
+        after a restart of the coordinator, or after a demotion that cancelled a running check.
+        """
+        context = self._context
+        if (await context.client.admin.get_replication()).role != CLUSTER_ROLE_DEMOTED:
+            return
+        policy = find_continuous_policy(await context.policies.load_policies())
+        if policy is None or watch.location not in self._locate_all(policy):
+            return
+        archive = await self._archives.load_state()
+        lineage = await context.lineage_checker.fetch_lineage()
+        decisions = await context.lineage_checker.load_decisions()
+        timeline_id = decisions.get_timeline_id(lineage.cluster_id)
+        await self._repositories.known.load()
+
+        def read_timeline(repository: Repository) -> tuple[Timeline, WindowPromise]:
+            window = compute_window(repository)
+            timeline = window.get_timeline(timeline_id)
+            # The outline is read at its first use, which must not happen in the event loop.
+            _ = timeline.outline
+            return timeline, _describe_history(LineageRule(window), lineage, timeline_id)
+
+        watch.timeline, history = await context.get_repository(watch.location).run(read_timeline)
+        watch.promise = _build_promise(watch.location, history, policy, archive, decisions)
 
     async def _look_for_takeover(self, watch: _Watch) -> None:
         """End the window of a demoted cluster where its standby took over."""
@@ -382,6 +410,22 @@ def _describe_history(rule: LineageRule, lineage: Lineage, timeline_id: str) -> 
     statuses = (describe_timeline(timeline) for timeline in rule.list_history(lineage) if timeline.id != timeline_id)
     earlier = [status for status in statuses if status.snapshot_id][:_MAX_EARLIER_WINDOWS]
     return WindowPromise(earlier=earlier, end=rule.find_end(rule.window.get_timeline(timeline_id)))
+
+
+def _build_promise(
+    location: str,
+    history: WindowPromise,
+    policy: BackupPolicy,
+    archive: ArchiveState | None,
+    decisions: LineageDecisions,
+) -> WindowPromise:
+    """Complete the result of `_describe_history` with the period that the window in a repository must cover."""
+    return history._replace(
+        since_ms=archive.since_ms if archive else 0,
+        window_ms=policy.spec.continuous_ms,
+        accepted=decisions.accepted_losses.get(location, WindowMark()),
+        has_begun=bool(archive and archive.progress),
+    )
 
 
 def _measure_size_limit_percent(window: RecoveryWindow, cluster_id: str, policies: Sequence[BackupPolicy]) -> int:

@@ -52,10 +52,14 @@ def test_time_after_a_switchover_never_means_the_old_primary(tmp_path: Path) -> 
         old_id = read_id(old)
         before = old.insert("a", wait=False)
         token = json.loads(old.run("standby", "demote", "--yes", "--output", "json"))["token"]
+        # A coordinator that starts in a demoted cluster must keep the recovery window up to date, too.
+        old.cluster.coordinator.stop()
+        old.cluster.coordinator.start()
         new.run("standby", "promote", "--after", token)
         unprotected = new.insert("b", wait=False)
         resume_backups(new)
-        assert read_report(old.cluster).archive.successor_id == read_id(new)
+        new_id = read_id(new)
+        wait_for_report(old.cluster, lambda report: report.archive.successor_id == new_id, "it names its successor")
         extend_archive(old, unprotected)
 
         at = ("--at", unprotected)
