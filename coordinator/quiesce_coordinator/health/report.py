@@ -26,6 +26,8 @@ from quiesce_coordinator.health.state import (
 
 # A coordinator answers after 7 s at most.
 _REPORT_TIMEOUT_S = 8.0
+# Each coordinator gets only one attempt. With the default of a second, a busy one would be reported as unreachable.
+_CONNECT_TIMEOUT_MS = 4_000
 
 
 def build_report(state: HealthState, conditions: Sequence[Condition], *, leads: bool = False) -> HealthReport:
@@ -104,7 +106,7 @@ async def _ask_coordinators(
         return answer
 
     answers: list[HealthReport | QuiesceError] = []
-    connections = ConnectionPool(credentials)
+    connections = ConnectionPool(credentials, connect_timeout_ms=_CONNECT_TIMEOUT_MS)
     tasks = [asyncio.create_task(ask_coordinator(address)) for address in split_addresses(addresses)]
     try:
         for next_answer in asyncio.as_completed(tasks):
