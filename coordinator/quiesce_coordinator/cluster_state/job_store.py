@@ -58,12 +58,16 @@ class JobStore(DocumentStore[Job]):
         # A version would not do, because it repeats in a cluster that was set back.
         self._decoded: dict[RID, tuple[int, Job]] = {}
 
-    async def list_newest_first(self) -> list[StoredDocument[Job]]:
-        """Return all jobs, newest first."""
-        entries = await self.load_all()
+    async def load_all(self) -> list[StoredDocument[Job]]:
+        """Return all jobs, in no order, and evict removed jobs from the cache."""
+        entries = await super().load_all()
         for rid in self._decoded.keys() - {entry.rid for entry in entries}:
             del self._decoded[rid]
-        return sort_newest_first(entries)
+        return entries
+
+    async def list_newest_first(self) -> list[StoredDocument[Job]]:
+        """Return all jobs, newest first."""
+        return sort_newest_first(await self.load_all())
 
     def find_prune_horizon_ms(self, entries: Sequence[StoredDocument[Job]]) -> int:
         """Return the start time after which `prune` has removed no backup. `entries` must be sorted newest first."""
