@@ -27,6 +27,7 @@ from quiesce_core.repository import Repository, open_repository
 from quiesce_core.repository.keys.keys import create_repository, generate_key
 from quiesce_core.repository.maintenance.garbage import collect_garbage, read_newest_garbage_list
 from quiesce_core.repository.storage import storage
+from tests.support.e2e.backup import find_leading_coordinator
 from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 
@@ -111,7 +112,9 @@ def test_backup_keeps_its_packs_after_the_death_of_its_coordinator(site: Site, h
         site.run_command("backup", "--detach")
         site.wait_for_job(lambda job: "writing tables/" in job.progress.repository_wait.operation, "the worker waits")
         uploaded_packs = site.repository.list_packs().keys() - old_packs
-        for coordinator in site.cluster.coordinators:
+        # The follower ends first, because it would otherwise take over and begin another attempt.
+        leader = find_leading_coordinator(site.cluster)
+        for coordinator in (site.cluster.coordinators[1 - leader], site.cluster.coordinators[leader]):
             if has_lease_expired:
                 coordinator.stop()
             else:

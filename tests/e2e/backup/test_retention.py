@@ -182,10 +182,11 @@ def test_coordinator_killed_during_removal(cluster: Cluster) -> None:
     kill.start()
     quiesce("snapshots", "forget", "--policy", "daily", "--yes", "--coordinator", cluster.coordinator_address)
     kill.join()
-    cluster.coordinator.start()
+    # Verify before the restart, because the next coordinator continues to delete snapshots.
     repository = open_repository(cluster.repository)
     for manifest in repository.list_snapshots():
         verify_snapshot(repository, manifest.snapshot_id)
+    cluster.coordinator.start()
 
     def kept() -> bool:
         return [one.policy for one in repository.list_snapshots()].count("daily") == 1

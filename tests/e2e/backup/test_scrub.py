@@ -24,7 +24,11 @@ pytestmark = pytest.mark.timeout(600)
 
 def count_workers(cluster: Cluster) -> int:
     logs = "".join(node.log.read_text() for node in cluster.nodes.values())
-    return logs.count("snapshot worker started") + logs.count("verification worker started")
+    # On a busy machine, a node replaces a starved worker. The two count as one.
+    return sum(
+        logs.count(f"{name} worker started") - logs.count(f"{name} worker gets almost no processor time")
+        for name in ("snapshot", "verification")
+    )
 
 
 def list_damaged(report: HealthReport) -> list[int]:

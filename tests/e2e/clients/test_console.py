@@ -87,7 +87,6 @@ def test_edges_can_be_created_concurrently(cluster: Cluster) -> None:
             )
             return sum(client.database("rush").command(command, {"name": name}).count for _ in range(3))
 
-        # They change the same vertex, so each tries again until it succeeds.
         assert list(pool.map(edges, "abc")) == [3, 3, 3]
     assert rows(cluster, "SELECT out().size() AS n, out_Knows.size() AS m FROM Person WHERE name = 'hub'", "rush") == [
         {"n": 9, "m": 9}

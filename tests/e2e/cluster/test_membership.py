@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cluster import Cluster
+from dev.harness.waiting import until
 from quiesce import reasons
 from tests.support.e2e.people import check_all, contents, hammer, make_database
 
@@ -23,8 +24,12 @@ def test_a_cluster_of_one_grows_to_three_under_writers(tmp_path: Path) -> None:
         for writer in writers:
             writer.end()
         assert [writer.failures for writer in writers] == [[]] * len(writers)
-        found = {member.node_id: member.learner for member in client.admin.members().members}
-        assert found == {1: False, 2: False, 3: False}
+
+        def list_voters() -> set[int]:
+            return {member.node_id for member in client.admin.members().members if not member.learner}
+
+        # The node that answers may not have applied the last promotion yet.
+        until(lambda: list_voters() == {1, 2, 3}, 30, "all nodes vote")
         # Now it survives the loss of any node, even of the first one.
         cluster.nodes[1].kill()
         check_all(writers, contents(client))

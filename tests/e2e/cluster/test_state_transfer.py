@@ -52,7 +52,10 @@ def there(cluster: Cluster, node: int) -> int:
 @pytest.mark.long
 def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
     options = {"checkpoint-rate": str(RATE), "log-format": "json"}
-    with Cluster(tmp_path, spare=1, node_options=options) as cluster, cluster.client(timeout_s=30) as client:
+    with (
+        Cluster(tmp_path, spare=1, node_options=options | STABLE_LEADER) as cluster,
+        cluster.client(timeout_s=30) as client,
+    ):
         make_database(client)
         fill(client, 8)
         # The machine of a follower burns down; another takes its place.

@@ -26,6 +26,7 @@ def test_page_offers_the_archive_of_the_lost_cluster(tmp_path: Path) -> None:
         options = {"repository": lost.address}
         cluster = Cluster(tmp_path, size=1, await_restore=True, repositories=["offsite"], coordinator_options=options)
         shop = Shop(stack.enter_context(cluster))
+        cluster.wait_until_awaiting_restore()
         shop.run("restore", "--at", "end", "--member", f"1={cluster.members[1]}")
         shop.wait_for_status(lambda status: status["archive"] and status["archive"]["earlier"])
 

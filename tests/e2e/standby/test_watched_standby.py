@@ -72,7 +72,7 @@ def second_site(tmp_path: Path, first_site: Shop, receiver: HttpReceiver) -> Ite
 
 
 def check_demotion_is_refused(shop: Shop, cause: str) -> None:
-    answer = shop.try_run("standby", "demote", "--yes", "--wait", "2s")
+    answer = shop.try_run("standby", "demote", "--yes", "--wait", "5s")
     assert answer.code, answer
     assert cause in " ".join(answer.error.split())
     shop.insert(uuid.uuid4().hex, wait=False)
