@@ -26,7 +26,6 @@ import grpc
 import pytest
 
 from dev.harness.cluster import STABLE_LEADER, Cluster, free_ports
-from dev.harness.daemon import Daemon
 from dev.harness.paths import ROOT, program
 from dev.harness.waiting import until
 from quiesce import RID, Client
@@ -46,6 +45,7 @@ from quiesce.v1.records_pb2_grpc import RecordsStub
 from tests.support.e2e.backup import Backup, wait_until_drainable
 from tests.support.e2e.metrics import scrape
 from tests.support.e2e.raw import blocking_channel
+from tests.support.e2e.web import build_patient_web_daemon
 
 pytestmark = [pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.
@@ -111,7 +111,7 @@ def web(cluster: Cluster) -> Iterator[Web]:
         client.users.create("ada", password=PASSWORD, roles=["developer"])
         token = client.users.create_token("ada").token
     listen = ["--listen", f"127.0.0.1:{http_port}", "--grpc", f"127.0.0.1:{grpc_port}"]
-    daemon = Daemon(["web", "--cluster", cluster.addresses, *listen], cluster.directory / "web.log")
+    daemon = build_patient_web_daemon(["--cluster", cluster.addresses, *listen], cluster.directory / "web.log")
     daemon.start()
     until(lambda: "HTTP interface is at" in daemon.log.read_text(), 30, "`quiesce web` listens")
     yield Web(http_port, grpc_port, token)

@@ -7,12 +7,11 @@ from pathlib import Path
 import pytest
 
 from dev.harness.cluster import Cluster, free_ports
-from dev.harness.daemon import Daemon
 from dev.harness.waiting import until
 from quiesce import Client
 from quiesce.errors import BatchTooLarge
 from tests.support.e2e.console_scripts import run
-from tests.support.e2e.web import SQL, Web
+from tests.support.e2e.web import SQL, Web, build_patient_web_daemon
 from tests.support.large_records import create_graph, format_ids, list_changes, list_queries
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(1800)]
@@ -33,7 +32,7 @@ def node(tmp_path: Path) -> Iterator[Cluster]:
 @pytest.fixture
 def web(node: Cluster, tmp_path: Path) -> Iterator[Web]:
     [port], log = free_ports(1), tmp_path / "web.log"
-    daemon = Daemon(["web", "--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log)
+    daemon = build_patient_web_daemon(["--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log)
     daemon.start()
     try:
         until(lambda: "HTTP interface is at" in log.read_text(), 30, "`quiesce web` listens")

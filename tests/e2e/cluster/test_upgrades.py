@@ -27,10 +27,11 @@ THIS = builds.Build("this")
 TOO_OLD_ARCHIVE = get_archive_path("0c82c39b")
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(1200)
 @pytest.mark.parametrize("rollback_count", [1, pytest.param(3, marks=pytest.mark.long)])
 def test_rolling_upgrade_to_the_next_level(tmp_path: Path, rollback_count: int) -> None:
-    following, harness = builds.next_version(tmp_path / "next"), CrashHarness(tmp_path / "cluster")
+    following = builds.next_version(tmp_path / "next")
+    harness = CrashHarness(tmp_path / "cluster", short_timeouts=False)
     upgrade = Upgrade(harness, random.Random(SEED), THIS, THIS)
     with harness:
         upgrade.hold_level(True)
@@ -52,7 +53,7 @@ def test_rolling_upgrade_from_the_last_published_version(tmp_path: Path) -> None
         pytest.skip(str(error))
     _, last_level = builds.list_published_versions()[last.name]
     assert not differences(made_logs(SEED, last_level), last, THIS)
-    harness = CrashHarness(tmp_path / "cluster", coordinators=2)
+    harness = CrashHarness(tmp_path / "cluster", coordinators=2, short_timeouts=False)
     # At first, the nodes run as after the installation of this version, before their restart.
     upgrade = Upgrade(harness, random.Random(SEED), builds.without_restart(last, THIS, tmp_path / "workers"), last)
     with harness:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import urllib.error
 import urllib.request
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import fields
@@ -97,7 +98,18 @@ class Views:
 
     def log_in(self) -> None:
         body = json.dumps({"user": "watcher", "password": _PASSWORD}).encode()
-        self._browser.open(self._build_page_request("session", body), timeout=60).close()
+
+        def try_log_in() -> bool:
+            # While other tests overload the machine, checking the password can take longer than the timeout.
+            try:
+                self._browser.open(self._build_page_request("session", body), timeout=60).close()
+            except urllib.error.HTTPError as error:
+                with error:
+                    print("The log-in failed:", error.read().decode())
+                return False
+            return True
+
+        until(try_log_in, 30, "the page accepts the password", every_s=2)
 
     def _build_page_request(self, path: str, body: bytes | None = None) -> urllib.request.Request:
         origin = f"http://{self.site.subnet}.1:{_WEB_PORT}"

@@ -38,16 +38,25 @@ class InvariantViolated(Exception):
 
 
 class CrashHarness:
-    """A context manager: three nodes, coordinators, and writers that must not notice anything."""
+    """A context manager: three nodes, coordinators, and writers that must not notice anything.
+
+    `short_timeouts` speeds up the recovery from a crash, but it makes backups fail if other tests overload the machine.
+    """
 
     def __init__(
-        self, directory: Path, *, coordinators: int = 1, prefer: int = 0, small_change_log: bool = False
+        self,
+        directory: Path,
+        *,
+        coordinators: int = 1,
+        prefer: int = 0,
+        small_change_log: bool = False,
+        short_timeouts: bool = True,
     ) -> None:
         self.cluster = Cluster(
             directory,
             coordinators=coordinators,
             node_options={"change-log-limit": str(CHANGE_LOG_BYTES)} if small_change_log else {},
-            coordinator_options={"lease": f"{LEASE_S:g}s", "stall-timeout": "30s"},
+            coordinator_options={"lease": f"{LEASE_S:g}s", "stall-timeout": "30s"} if short_timeouts else {},
         )
         for number, coordinator in enumerate(self.cluster.coordinators):
             coordinator.arguments += ["--spool-directory", str(directory / f"spool-{number}")]

@@ -16,7 +16,7 @@ from playwright.sync_api import Browser, Page, expect, sync_playwright
 from dev.harness.cli import quiesce
 from dev.harness.daemon import Daemon
 from dev.harness.paths import program
-from dev.harness.waiting import until
+from dev.harness.waiting import PATIENCE, until
 from quiesce import reasons
 from tests.support.e2e.production import Production
 
@@ -33,7 +33,7 @@ class Web:
 
     def ask(self, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
         """Return the status and the content of the answer."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=PATIENCE * 60)
         text = body if body is None or isinstance(body, str | bytes) else json.dumps(body)
         connection.request(method, path, text, HEADERS | {name.replace("_", "-"): v for name, v in headers.items()})
         response = connection.getresponse()
@@ -68,6 +68,16 @@ for (const type of ["click", "input"]) {
   addEventListener(type, (event) => usedControls.add(event.target.closest(CONTROLS)?.kind), true);
 }
 """
+
+
+def build_patient_web_daemon(options: list[str], log: Path) -> Daemon:
+    """Return `quiesce web` with longer timeouts, so that a large statement also finishes beside other tests."""
+    directory = log.with_name("web-startup")
+    directory.mkdir()
+    (directory / "sitecustomize.py").write_text(
+        f"from quiesce import limits\nlimits.HTTP_STATEMENT_S *= {PATIENCE}\nlimits.HTTP_REQUEST_S *= {PATIENCE}\n"
+    )
+    return Daemon(["web", *options], log, through=["env", f"PYTHONPATH={directory}"])
 
 
 @contextmanager
