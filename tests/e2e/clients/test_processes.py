@@ -32,7 +32,9 @@ EXIT_PROGRAMS = (
 )
 # Python 3.12 and later warn about each fork of a process with threads.
 PYTHON_OPTIONS = ("-X", "faulthandler", "-W", "ignore:This process:DeprecationWarning")
-LONG_RUN_PROGRAMS = int(os.environ.get("EXIT_TEST_PROGRAMS", "1000"))
+# Use EXIT_TEST_PROGRAMS=1000 after an upgrade of gRPC or a change of the client's shutdown. Run that alone, because it
+# occupies two cores for about half an hour, and makes other scenarios time out.
+LONG_RUN_PROGRAMS = int(os.environ.get("EXIT_TEST_PROGRAMS", "100"))
 LONG_RUN_MARKS = (pytest.mark.long, pytest.mark.timeout(3_600))
 HANG_S = 50
 
