@@ -188,6 +188,8 @@ class _LazyRow(RecordRow):
         """Return an ordinary row. Raises InvalidDocument if the body is damaged."""
         if self._decoded is None:
             self._decoded = self._decoder.decode_row(RawRecord(self.rid, self.version, self.kind, self._body))
+            # Memory limits count a record once, so the row must not keep both forms.
+            self._body = b""
             self._texts = {}
             self._values = {}
         if self.variables is None and self.size == self._decoded.size:

@@ -11,13 +11,17 @@ import pytest
 from quiesce import RID, reasons
 from quiesce.errors import BatchTooLarge
 from quiesce.limits import BATCH_BYTES, READ_RESPONSE_BYTES
+from quiesce.records import RawRecord, RecordKind
+from quiesce.records.schema import Schema
 from quiesce.sql.execution import run_command, run_query
 from quiesce.sql.expressions import link_cache
+from quiesce.sql.expressions.stored_values import RowDecoder
 from quiesce.sql.expressions.values import make_sort_key
 from quiesce.sql.parsing.parser import parse_statement
 from quiesce.sql.reads import queries
 from quiesce.sql.transactions import StagedTransaction
 from quiesce.sql.writes import changes
+from quiesce.v1.databases_pb2 import Database
 from quiesce_cli.terminal.console.database_check import check_database
 from quiesce_cli.web.statements import StatementExecution, SubmittedStatement
 from tests.support.cluster.database import NAME, SqlDatabase
@@ -61,6 +65,21 @@ def test_long_texts_are_sorted_in_little_memory() -> None:
     try:
         assert sorted(texts, key=make_sort_key, reverse=True) == texts[::-1]
         assert tracemalloc.get_traced_memory()[1] < 4 * RECORD_BYTES * len(texts)
+    finally:
+        tracemalloc.stop()
+
+
+def test_decoded_record_does_not_also_keep_its_body() -> None:
+    """The link cache counts each record once, so a second copy would double its real size."""
+    text_bytes = 1 << 20
+    decoder = RowDecoder(Schema(Database()))
+    tracemalloc.start()
+    try:
+        row = decoder.build_lazy_row(
+            RawRecord(RID(6, 0), 1, RecordKind.DOCUMENT, b'{"text":"%s"}' % (b"x" * text_bytes))
+        )
+        assert len(row.document["text"]) == text_bytes
+        assert tracemalloc.get_traced_memory()[0] < 1.5 * text_bytes
     finally:
         tracemalloc.stop()
 
