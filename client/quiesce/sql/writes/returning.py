@@ -14,9 +14,10 @@ from quiesce.sql.expressions.aggregates import has_aggregate
 from quiesce.sql.expressions.evaluation import EvaluationContext
 from quiesce.sql.expressions.link_cache import LinkCache
 from quiesce.sql.reads.queries import MemoryLimits, compile_projections
+from quiesce.sql.reads.scans import list_used_fields
 from quiesce.sql.record_writes import RecordWrite
 from quiesce.sql.rows import ComputedRow, RecordRow, SizeMeter, SqlRow, split_into_batches
-from quiesce.sql.syntax import Returning, find_subqueries
+from quiesce.sql.syntax import Returning, Star, find_subqueries
 
 
 class ReturnedRows:
@@ -40,6 +41,9 @@ class ReturnedRows:
         self._links = LinkCache(lambda rids: open_view().get_batches(rids), self._meter, schema)
         context = EvaluationContext(self._links, self._meter, schema, now_ms=now_ms).add_variables()
         self._project = compile_projections(returning.projections, context)
+        columns = [projection.expression for projection in returning.projections]
+        # None if the answer needs whole records.
+        self._used_fields = list_used_fields(columns) if columns and Star() not in columns else None
 
     def check_memory(self, records: Sequence[RecordRow], writes: Sequence[RecordWrite]) -> None:
         """Check before a write that its records fit into the answer. Raises StatementTooLarge."""
@@ -63,8 +67,15 @@ class ReturnedRows:
                 row = ComputedRow(attributes | dict(fields), record.size)
             else:
                 row = RecordRow.from_record(RawRecord(rid, version, RecordKind.DOCUMENT, body), self._zone)
-            self._records.append(row)
+            self._records.append(self._drop_unused_fields(row))
             self._size_bytes += row.size
+
+    def _drop_unused_fields(self, row: SqlRow) -> SqlRow:
+        """Return a row with only the fields that the answer needs, because all rows wait for the last write."""
+        if self._used_fields is None:
+            return row
+        fields = {name: row.get(name) for name in ("@class", *self._used_fields) if name in row}
+        return ComputedRow(fields, row.size)
 
     def compute_rows(self) -> list[SqlRow]:
         """Return the answer, after the last write. Raises UnfitValue, StatementTooLarge."""
