@@ -147,7 +147,9 @@ def _check_whole_repository(output: Output, repository: str, read_fraction: floa
     opened_repository = open_repository(repository)
     with output.show_progress("Check", unit="bytes") as bar:
         report = report_damage(opened_repository, read_fraction, clock_ms(), bar.update)
-    protection, compression = opened_repository.protection, opened_repository.compression
+    protection = opened_repository.protection
+    compression = opened_repository.compression
+    read_hint = "" if read_fraction else "; to verify the stored data too, add `--read-data 100%`"
     lines = {
         "Snapshots": f"{report.snapshots:,}, {format_size(report.raw_bytes)} of records",
         "Deduplication": _format_savings(report.unique_bytes, report.raw_bytes),
@@ -156,7 +158,7 @@ def _check_whole_repository(output: Output, repository: str, read_fraction: floa
         "Stored": f"{format_size(report.stored_bytes)} in {format_amount(report.objects, 'objects')}",
         "Unused": f"{format_size(report.unused_bytes)}; `quiesce snapshots prune` removes "
         f"{format_size(report.garbage_bytes)} after a grace period",
-        "Read": format_size(report.read_bytes),
+        "Read": format_size(report.read_bytes) + read_hint,
         "Damaged": _format_object_count(len(report.damages)),
         "Protection": format_protection(protection.encrypted, protection.lock_days),
     }
