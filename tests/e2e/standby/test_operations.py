@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import time
 from collections.abc import Iterator
 from copy import copy
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from dev.harness.daemon import Daemon
 from dev.harness.standby import wait_for_standby
 from dev.harness.waiting import until
+from quiesce.rpc.tls import RELOAD_INTERVAL_S
 from tests.support.e2e.people import make_database
 from tests.support.e2e.production import (
     DAILY,
@@ -119,6 +121,11 @@ def test_commands_before_and_after_the_loss_of_the_first_site(
     assert "--repository offsite" in prepare_standby(site, 3, "back")
 
 
+def wait_for_certificate_reload() -> None:
+    """Let the daemons' cached certificates expire. Unlike an operator, a test reaches the next step within a second."""
+    time.sleep(RELOAD_INTERVAL_S)
+
+
 def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, primary: Production) -> None:
     site = reader.site
     authorities = (site.operator / "shop/certs", site.operator / "shop-standby/certs")
@@ -130,6 +137,7 @@ def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, pr
         for authority, host in hosts.items():
             for file in host.config.rglob("ca.crt"):
                 shutil.copy(authority / "ca.crt", file)
+        wait_for_certificate_reload()
 
     (site.operator / "password").write_text("correct horse battery")
     with reader.open("docs/guide/standby-certificates.md") as follow_up_to:
@@ -144,6 +152,7 @@ def test_failover_after_a_rotation_of_the_authority(reader: ProductionReader, pr
         for authority, host in hosts.items():
             for directory in host.config.glob("certs/*"):
                 shutil.copytree(authority / directory.name, directory, dirs_exist_ok=True)
+        wait_for_certificate_reload()
         follow_up_to("users login")
         distribute_authority()
         wait_for_standby(primary, site)
