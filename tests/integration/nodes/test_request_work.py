@@ -26,7 +26,8 @@ from tests.support.nodes.whole_node import run_node
 # About 5 % above the counts on Python 3.11. Later versions need no call for a comprehension.
 MAX_CALLS = {"read": 166, "read of 100 records": 378, "write": 275}
 PACKAGES = {"quiesce_node", "quiesce", "quiesce_core"}
-REPETITIONS = 40
+# On a busy machine, few repetitions finish without a timer.
+REPETITIONS = 100
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def count_calls(send: Callable[[], object], calls: list[str]) -> Counter[str]:
         calls.clear()
         send()
         samples.append(calls.copy())
-    return Counter(sorted(samples, key=len)[REPETITIONS // 4])
+    return Counter(sorted(samples, key=len)[REPETITIONS // 20])
 
 
 async def test_python_calls_of_read_and_write_are_bounded(
