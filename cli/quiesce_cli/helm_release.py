@@ -17,7 +17,8 @@ from quiesce_core.base.paths import DEFAULT_REPOSITORY, Bucket, parse_repository
 from quiesce_core.server.certificates import issue_certificate
 from quiesce_core.server.daemon_certificate import AUTHORITY, CERTIFICATE, KEY
 
-VALUES_FILE, SECRETS_FILE = "values.yaml", "secrets.yaml"
+VALUES_FILE = "values.yaml"
+SECRETS_FILE = "secrets.yaml"
 # All pods share one certificate, because a pod gets a new node id if it loses its volume.
 _DAEMON_NAME = "daemon"
 # The Services of the chart, as pods call them from the same namespace and from others. The wildcard covers each node.

@@ -122,7 +122,8 @@ def write_host_directory(directory: Path, plan: ClusterPlan, host: Host) -> None
     Raises:
         OSError, FileUnusable: a file cannot be written.
     """
-    host_directory, authority = directory / host.directory_name, directory / CERTIFICATES_DIRECTORY
+    host_directory = directory / host.directory_name
+    authority = directory / CERTIFICATES_DIRECTORY
     files = {"node.toml": _format_node_config(plan, host)}
     daemon_names = [f"node-{host.node_id}"]
     if host.coordinator_address:

@@ -173,7 +173,8 @@ def parse_members(key: str, value: object) -> dict[int, str]:
     members: dict[int, str] = {}
     used_endpoints = set[str]()
     for node, text in pairs:
-        node_id, address = parse_node_id(key, node), parse_node_address(key, text)
+        node_id = parse_node_id(key, node)
+        address = parse_node_address(key, text)
         if node_id in members:
             raise InvalidConfiguration(detail=f"{key}: node {node_id} is listed twice")
         for endpoint in (to_client_address(address), to_internal_address(address)):

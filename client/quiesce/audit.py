@@ -23,7 +23,8 @@ def check_chain(entries: Sequence[AuditEntry], state: AuditChainState) -> None:
     Raises:
         AuditLogChanged: an entry is missing or changed.
     """
-    number, expected_hash = state.deleted_through, b""
+    number = state.deleted_through
+    expected_hash = b""
     for entry in entries:
         number += 1
         if entry.number != number:

@@ -118,7 +118,8 @@ def build_index_entries(
     Raises:
         InvalidDocument: a value does not fit the key type, or the record has too many entries.
     """
-    names, encode_single = index.names, index.encode_single
+    names = index.names
+    encode_single = index.encode_single
     suffix = b"" if index.unique else rid_bytes
     try:
         if encode_single is not None:
@@ -204,7 +205,8 @@ def encode_key(fields: Sequence[KeyField], values: Sequence[Any]) -> bytes:
 
 def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
     """Return `encode_key` for an index of one field, with a fast path for values of the field's own type."""
-    key_type, fields = field.key_type, (field,)
+    key_type = field.key_type
+    fields = (field,)
 
     def encode_generic(value: Any) -> bytes:
         key = encode_value(field, value)
@@ -212,7 +214,8 @@ def build_single_field_encoder(field: KeyField) -> Callable[[Any], bytes]:
         return key if len(key) <= MAX_KEY_BYTES else encode_key(fields, (value,))
 
     if key_type in INTEGERS:
-        half, pack = 1 << INTEGERS[key_type] - 1, _I64.pack
+        half = 1 << INTEGERS[key_type] - 1
+        pack = _I64.pack
 
         def encode_integer(value: Any) -> bytes:
             return (
@@ -386,7 +389,8 @@ def _encode_link(value: Any) -> bytes:
     match = _RID.fullmatch(to_ascii_digits(value)) if isinstance(value, str) else None
     if match is None:
         raise InvalidKeyValue(f"{_format_value(value)} is not a record id")
-    cluster, position = int(match[1]), int(match[2])
+    cluster = int(match[1])
+    position = int(match[2])
     if cluster > MAX_CLUSTER_ID or position > MAX_POSITION:
         raise InvalidKeyValue(f"{value} is not a record id")
     return _LINK.pack(cluster, position)

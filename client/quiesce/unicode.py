@@ -128,5 +128,6 @@ def _compile_printable_regex() -> re.Pattern[str]:
 @cache
 def _compile_final_sigma_regex() -> re.Pattern[str]:
     """Return the condition Final_Sigma of the Unicode Standard, table 3-17."""
-    cased, ignorable = _build_character_class(tables.CASED), _build_character_class(tables.CASE_IGNORABLE)
+    cased = _build_character_class(tables.CASED)
+    ignorable = _build_character_class(tables.CASE_IGNORABLE)
     return re.compile(f"({cased}{ignorable}*+)Σ(?!{ignorable}*+{cased})")

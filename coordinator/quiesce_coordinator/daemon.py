@@ -100,7 +100,8 @@ SERVICES = [
 LEADERLESS_SERVICES = [ORIENTDB_FILES_SERVICE, CONDITIONS_SERVICE, SNAPSHOT_RECORDS_SERVICE, STANDBY_SERVICE]
 # The daemon ends about five seconds after SIGTERM at the latest, even if its cluster does not answer. The next
 # coordinator continues its jobs. `HAND_OVER_S` includes the time for the jobs, and the release of the leadership.
-STOP_JOBS_S, HAND_OVER_S = 2.0, 3.0
+STOP_JOBS_S = 2.0
+HAND_OVER_S = 3.0
 _MIN_RELEASE_S = 0.3
 STOP_CALLS_S = 0.5
 # If an import cannot roll back within this time, its unfinished data stays in the cluster, hidden from clients.
@@ -147,11 +148,13 @@ class RunningCoordinator:
         self._server = RpcServer(config.listen, translate_error=translate_error)
         if (authorizer := self._server.authorizer) is not None:
             callers = CallerCache(client.users)
-            authorizer.authenticate_user, authorizer.find_cached_user = callers.find_caller, callers.find_cached_caller
+            authorizer.authenticate_user = callers.find_caller
+            authorizer.find_cached_user = callers.find_cached_caller
         self._leadership = Leadership(
             client, holder=config.own_name, address=config.own_address, clock_ms=lambda: read_clocks().mono_ms
         )
-        policies, backups = PolicyStore(client), JobStore(client, JOB_KIND_BACKUP)
+        policies = PolicyStore(client)
+        backups = JobStore(client, JOB_KIND_BACKUP)
         repositories = Repositories(
             client,
             config.repositories,
@@ -174,12 +177,10 @@ class RunningCoordinator:
         self._add_services(context)
 
     def _build_jobs(self, context: UpkeepContext, backups: JobStore) -> None:
-        config, client, repositories, admission = (
-            self._config,
-            self._client,
-            context.repositories,
-            self._server.admission,
-        )
+        config = self._config
+        client = self._client
+        repositories = context.repositories
+        admission = self._server.admission
         self._backups = BackupHandler(client, backups, repositories, context.lineage_checker, config.timeouts)
         self._statements = StatementSearch(client, context.lineage_checker, context.policies.is_archive_paused)
         processes = RecoveryProcesses(
@@ -203,7 +204,8 @@ class RunningCoordinator:
         self._jobs.add_end_listener(self._handle_ended_job)
 
     def _build_upkeep(self, context: UpkeepContext, heartbeats: Heartbeats) -> None:
-        config, throttle = self._config, Throttle(self._config.copy_rate_limit)
+        config = self._config
+        throttle = Throttle(self._config.copy_rate_limit)
         self._scheduler = Scheduler(context, self._jobs, heartbeats.report_snapshot)
         self._queue = WorkQueue(context)
         start_backup = self._scheduler.start_manual_backup
@@ -219,7 +221,10 @@ class RunningCoordinator:
         self._watcher = StandbyWatcher(context)
 
     def _add_services(self, context: UpkeepContext) -> None:
-        config, server, admission, jobs = self._config, self._server.grpc, self._server.admission, self._jobs
+        config = self._config
+        server = self._server.grpc
+        admission = self._server.admission
+        jobs = self._jobs
         policies = PoliciesService(context, self._queue, self._scheduler, self._archive.admit_policy)
         self._snapshots = SnapshotsService(context, self._queue, self._pruner, self._checks, self._stall_s)
         records = SnapshotRecordsService(context.repositories, self._client.admin.members, self._statements, admission)
@@ -256,7 +261,9 @@ class RunningCoordinator:
 
     async def run(self, stop: asyncio.Event, webhook: Webhook | None) -> None:
         """Serve until `stop` is set, or until a descendant of the cluster has taken its addresses."""
-        config, server, leadership = self._config, self._server, self._leadership
+        config = self._config
+        server = self._server
+        leadership = self._leadership
         for name, is_serving in self._compute_service_health().items():
             await server.set_serving(name, is_serving)
         port = await server.start([*SERVICES, *LEADERLESS_SERVICES])

@@ -100,7 +100,8 @@ def main(
     if publish and (trial or profile):
         raise click.UsageError("The figures of --trial and --profile must not be published.")
     signal.signal(signal.SIGTERM, _interrupt_once)
-    names, directory = names or DEFAULT, directory.resolve()
+    names = names or DEFAULT
+    directory = directory.resolve()
     cases = [CASES_BY_NAME[name] for name in names if name in CASES_BY_NAME]
     versions = _prepare_programs(cases, without, profile)
     # Commands must not find the user's contexts, which belong to other clusters. Go has needed its settings until here.
@@ -165,9 +166,11 @@ def _prepare_programs(cases: Sequence[Case], without: Sequence[str], profile: bo
 
 def _measure(name: str, plan: Plan, versions: dict[str, str], directory: Path) -> Path:
     """Run a case, and return the file with its result."""
-    case, path = CASES_BY_NAME[name], directory / f"{name}.json"
+    case = CASES_BY_NAME[name]
+    path = directory / f"{name}.json"
     click.echo(f"{name}: about {case.minutes} minutes at full size", err=True)
-    began_s, noise_before = time.monotonic(), machine_noise(directory)
+    began_s = time.monotonic()
+    noise_before = machine_noise(directory)
     ticks_before = read_processor_ticks()
     with fresh_directory(directory) as fresh:
         findings = asyncio.run(case.measure(plan, fresh))

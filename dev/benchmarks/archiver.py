@@ -29,14 +29,16 @@ LOAD_S = float(os.environ.get("LOAD_S", "60"))
 IDLE_S = float(os.environ.get("IDLE_S", "300"))
 BACKLOG_MIB = int(os.environ.get("BACKLOG_MIB", "600"))
 WRITERS = 16
-LAG_GOAL_S, IDLE_REQUESTS_GOAL = 3.0, 200
+LAG_GOAL_S = 3.0
+IDLE_REQUESTS_GOAL = 200
 _POLL_S = 0.02
 _CLASS = "Event"
 
 
 def measure_lags(site: Site) -> list[float]:
     """Return for each write the seconds from its answer until the cluster knows that it is archived, in order."""
-    deadline_s, ended = time.monotonic() + LOAD_S, threading.Event()
+    deadline_s = time.monotonic() + LOAD_S
+    ended = threading.Event()
     # Positions and the times at which they were first seen.
     archived: list[tuple[ChangePosition, float]] = []
     with site.cluster.client() as client, ThreadPoolExecutor(WRITERS + 1) as threads:

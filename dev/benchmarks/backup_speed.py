@@ -37,7 +37,8 @@ _SETTLE_S = 1.0
 
 async def measure(plan: Plan, directory: Path) -> Findings:
     """Measure with few records, then with all, then with a unique index."""
-    findings, random = Findings(), Random(1)
+    findings = Findings()
+    random = Random(1)
     async with AsyncExitStack() as stack:
         systems: dict[str, System] = {}
         for name, create_system in SYSTEMS.items():

@@ -25,7 +25,9 @@ from quiesce.v1.changes_pb2 import ChangeLogStatus
 SCALE = float(os.environ.get("SCALE", "1"))
 ROUNDS = 5
 # The first two loads last for several change files.
-SINGLES, BATCHES, EDGES = 30_000, 3_000, 500
+SINGLES = 30_000
+BATCHES = 3_000
+EDGES = 500
 _ARCHIVE_TIMEOUT_S = 120.0
 
 
@@ -67,13 +69,15 @@ async def _measure_load(system: QuiesceSystem, load: Callable[[QuiesceSystem], A
     archiver = find_archiver(system.cluster.coordinator)
     pids = [os.getpid(), *system.server_pids(), *([archiver] if archiver else [])]
     leader = system.cluster.leader()
-    before_s, before_bytes = cpu_seconds(pids), (await system.client.admin.status(leader)).proto.change_log.bytes
+    before_s = cpu_seconds(pids)
+    before_bytes = (await system.client.admin.status(leader)).proto.change_log.bytes
     result = await load(system)
     # Otherwise the rest of the archiver's work would slow down the other cluster.
     async with asyncio.timeout(_ARCHIVE_TIMEOUT_S):
         while not _is_archived(change_log := (await system.client.admin.status(leader)).proto.change_log):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
-    used_s, after_bytes = cpu_seconds(pids) - before_s, change_log.bytes
+    used_s = cpu_seconds(pids) - before_s
+    after_bytes = change_log.bytes
     return {
         "rate": result.rate,
         "cpu_us": used_s * 1e6 / result.amount,

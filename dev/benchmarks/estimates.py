@@ -76,7 +76,8 @@ def estimate_p99_ratio(
     def compute_ratio(sample: Sequence[tuple[list[float], list[float]]]) -> float:
         return compute_pooled_p99([above for above, _ in sample]) / compute_pooled_p99([below for _, below in sample])
 
-    count, source = len(pairs), random.Random(0)
+    count = len(pairs)
+    source = random.Random(0)
     if count < MIN_BLOCKS:
         return Estimate(compute_ratio(pairs), None)
     ratios = sorted(compute_ratio(source.choices(pairs, k=count)) for _ in range(resamples))

@@ -16,7 +16,8 @@ from isal import igzip
 
 from dev.benchmarks.records import _texts
 
-VERTICES, EDGES = 14, 15
+VERTICES = 14
+EDGES = 15
 _HEAD = (
     '{"info":{"name":"graph","default-cluster-id":3,"exporter-version":13,"engine-version":"3.2.34",'
     '"storage-config-version":23,"schema-version":4,"schemaRecordId":"#0:1","indexMgrRecordId":"#0:2"},'

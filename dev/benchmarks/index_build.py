@@ -21,7 +21,8 @@ async def measure(plan: Plan, directory: Path) -> Findings:
         with fresh_directory(directory) as size_directory:
             run = ScaleRun(size_directory, factor * plan.records)
             await asyncio.to_thread(run.run, skipped_steps=[SCATTERED_BACKUP])
-        build, restore_s = run.results["index build"], run.results["restore"].seconds
+        build = run.results["index build"]
+        restore_s = run.results["restore"].seconds
         findings.add(
             size,
             build_s=build.seconds,

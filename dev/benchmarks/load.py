@@ -53,7 +53,8 @@ def measure_rate(target: Target, load: Load, seconds: float) -> dict[str, float]
     command = [*_build_command(target, load.operation), *options]
     before_s = cpu_seconds(target.pids)
     ended = subprocess.run(command, stdout=subprocess.PIPE, timeout=2 * seconds + _EXIT_TIMEOUT_S, check=True)
-    servers_s, result = cpu_seconds(target.pids) - before_s, json.loads(ended.stdout)
+    servers_s = cpu_seconds(target.pids) - before_s
+    result = json.loads(ended.stdout)
     all_records = result["all_calls"] * load.batch
     return {
         "rate": result["calls_per_s"] * load.batch,

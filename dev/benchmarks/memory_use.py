@@ -24,7 +24,8 @@ def read_peak_bytes(pid: int) -> int:
 
 def list_descendants(root: int) -> list[tuple[int, str]]:
     """Return id and command line of all processes below a process."""
-    found, level = [], [root]
+    found = []
+    level = [root]
     while level:
         pid = level.pop()
         try:

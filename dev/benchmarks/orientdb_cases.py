@@ -31,7 +31,8 @@ def require_orientdb() -> str:
 
 async def measure(plan: Plan, directory: Path) -> Findings:
     """Import a file into a new database, and export the database."""
-    findings, file = Findings(), _prepare_export(directory, plan.records)
+    findings = Findings()
+    file = _prepare_export(directory, plan.records)
     systems = {"quiesce": _quiesce} | ({"orientdb": _orientdb} if "orientdb" in plan.peers else {})
     for _ in range(plan.long_rounds):
         for name, import_and_export in systems.items():
@@ -43,7 +44,8 @@ async def measure(plan: Plan, directory: Path) -> Findings:
 
 def _prepare_export(directory: Path, records: int) -> Path:
     """Return an export that both systems accept. Quiesce adds the records that OrientDB needs."""
-    graph, complete = directory / "graph.json.gz", directory / "complete.json.gz"
+    graph = directory / "graph.json.gz"
+    complete = directory / "complete.json.gz"
     graph_export.write(graph, records)
     with fresh_directory(directory) as fresh, Cluster(fresh) as cluster:
         _command_seconds(cluster, "import", str(graph), "--database", "graph")

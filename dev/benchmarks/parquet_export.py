@@ -18,7 +18,8 @@ from quiesce.limits import MEBIBYTE
 
 RECORDS = 1_000_000
 ROUNDS = 3
-MAX_RATIO, MAX_PEAK_MIB = 3, 450
+MAX_RATIO = 3
+MAX_PEAK_MIB = 450
 _BATCH_RECORDS = 2_000
 _PROPERTIES = {"number": "LONG", "price": "DECIMAL", "sold": "DATETIME", "buyer": "LINK", "text": "STRING"}
 

@@ -16,7 +16,8 @@ _TOP = 84
 _LINE_HEIGHT = 21
 # The logarithmic axis: its labels, and the x of the first and the last label.
 _TICKS = (0.1, 0.3, 1, 3, 10, 30)
-_LEFT, _RIGHT = 440, 760
+_LEFT = 440
+_RIGHT = 760
 # The background is part of the plot: a page may be dark while the browser prefers light, and the reverse.
 _STYLE = """
 svg{color:#1f2328}.paper{fill:#fff}.met{color:#0969da}.missed{color:#bc4c00}.undecided{color:#6e7781}
@@ -30,7 +31,8 @@ svg{color:#e6edf3}.paper{fill:#0d1117}.met{color:#4493f8}.missed{color:#f0883e}.
 
 def draw_goals(cases: Sequence[Case], results: Results) -> str:
     """Return a plot with one line for each goal that was measured."""
-    parts, y = [], _TOP
+    parts = []
+    y = _TOP
     for case in cases:
         if not (result := results.get(case.name)):
             continue
@@ -67,7 +69,8 @@ def _draw_axis(bottom: int) -> list[str]:
 
 
 def _draw_ratio(estimate: Estimate, goal: float, y: int) -> list[str]:
-    verdict, x = judge(estimate, goal), _compute_x(estimate.value)
+    verdict = judge(estimate, goal)
+    x = _compute_x(estimate.value)
     parts = [f'<path d="M{_compute_x(goal)} {y - 7}v14"/>'] if _is_on_scale(goal) else []
     parts.append(f'<g class="{verdict.name.lower()}">')
     if estimate.interval:

@@ -122,7 +122,8 @@ class PostgresSystem:
     def _open(self) -> None:
         self._directory.mkdir(parents=True)
         self._configuration = self._directory / "pgbackrest.conf"
-        primary, standby = self._directory / "primary", self._directory / "standby"
+        primary = self._directory / "primary"
+        standby = self._directory / "standby"
         beta = "beta=y\n" if _are_blocks_beta() else ""
         self._configuration.write_text(
             "[global]\nbackup-standby=y\nstart-fast=y\ncompress-type=lz4\nlog-level-console=warn\nlog-level-file=off\n"

@@ -27,7 +27,8 @@ from quiesce_core.repository.storage import storage
 
 FILES = int(os.environ.get("FILES", "43200"))
 GOAL_S = 120.0
-_RECORDS, _UPDATED_RECORDS = 10_000, 1_000
+_RECORDS = 10_000
+_UPDATED_RECORDS = 1_000
 
 
 def run(directory: Path) -> None:
@@ -103,8 +104,10 @@ def _split_archive(site: Site) -> Archive:
     """Write the archive again with one change in each file, and with the summaries that an archiver would write."""
     repository = open_repository(site.repository.replace(site.proxy.endpoint, f"http://{site.proxy.upstream}"))
     [cluster_id] = list_archived_timelines(repository)
-    archive, rewritten = Archive(repository, cluster_id), _RewrittenArchive(repository, cluster_id)
-    first, old_end = archive.read_file(0).header.span, archive.read_end()
+    archive = Archive(repository, cluster_id)
+    rewritten = _RewrittenArchive(repository, cluster_id)
+    first = archive.read_file(0).header.span
+    old_end = archive.read_end()
     assert old_end is not None
     changes = list(archive.read_changes(first.after))
     for entry in read_timeline(archive).outline.spans[0].checkpoints:

@@ -76,7 +76,9 @@ class Site:
     def run(self, *arguments: str, python_options: Sequence[str] = (), expected: str = "") -> Cost:
         """Run `quiesce`, and return its cost. Its output must contain `expected`."""
         variables = {"QUIESCE_CLUSTER": self.cluster.addresses, "QUIESCE_COORDINATOR": self.cluster.coordinator_address}
-        requests, sent_bytes, began = len(self.proxy.requests), sum(self.proxy.answer_bytes), time.perf_counter()
+        requests = len(self.proxy.requests)
+        sent_bytes = sum(self.proxy.answer_bytes)
+        began = time.perf_counter()
         node_pids = [node.pid for node in self.cluster.nodes.values() if node.running]
         nodes_processor_s = cpu_seconds(node_pids)
         command = [sys.executable, *python_options, "-m", "quiesce_cli", *arguments]
@@ -136,7 +138,8 @@ class Site:
 @contextmanager
 def _watch_memory(command_pid: int, coordinator_pid: int) -> Iterator[list[int]]:
     """Yield a list that gets samples of the peak memory of a command, and of the coordinator's children."""
-    samples, ended = [0], threading.Event()
+    samples = [0]
+    ended = threading.Event()
 
     def take_samples() -> None:
         while not ended.wait(0.05):
@@ -156,7 +159,8 @@ def _watch_memory(command_pid: int, coordinator_pid: int) -> Iterator[list[int]]
 def open_bucket(directory: Path) -> Iterator[tuple[Proxy, str]]:
     """Yield a proxy in front of a bucket, and the address of an empty, encrypted repository behind it."""
     with running_s3(directory / "s3") as server, running_proxy(server.endpoint) as proxy:
-        repository, key = server.address("bench", proxy.endpoint), generate_key()
+        repository = server.address("bench", proxy.endpoint)
+        key = generate_key()
         (directory / "key").write_text(key)
         with mock.patch.dict(os.environ, QUIESCE_KEY_FILE=str(directory / "key")):
             create_repository(repository, {"cluster": key}, clock_ms())
@@ -215,7 +219,8 @@ class Results:
 
 def run_replay(directory: Path) -> None:
     """Compare the restore of a snapshot with that of the snapshot and as many changed records."""
-    results, name = Results(), f"restore with {RECORDS:,} changes"
+    results = Results()
+    name = f"restore with {RECORDS:,} changes"
     with open_site(directory, RECORDS) as site:
         archiving.turn_on(site.cluster)
         snapshot_id = find_snapshot(open_repository(site.repository), "latest").snapshot_id

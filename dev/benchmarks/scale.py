@@ -53,12 +53,16 @@ CONDITIONS = (
 )
 SCATTERED_BACKUP = "backup after 0.1 % changed, scattered"
 _PORT = 17_100
-_COORDINATOR, _NODE = f"127.0.0.1:{_PORT}", f"127.0.0.1:{_PORT + 1}"
+_COORDINATOR = f"127.0.0.1:{_PORT}"
+_NODE = f"127.0.0.1:{_PORT + 1}"
 _TIMEOUT_S = 600.0
 _CLUSTER = 20
-_BATCH_RECORDS, _BATCHES_IN_FLIGHT = 10_000, 3
-_CHANGED_SHARE, _CHANGE_BATCH_RECORDS = 0.001, 1_000
-_SAMPLE_INTERVAL_S, _SAVE_INTERVAL_S = 0.2, 2.0
+_BATCH_RECORDS = 10_000
+_BATCHES_IN_FLIGHT = 3
+_CHANGED_SHARE = 0.001
+_CHANGE_BATCH_RECORDS = 1_000
+_SAMPLE_INTERVAL_S = 0.2
+_SAVE_INTERVAL_S = 2.0
 # Each process has the first role whose text is in its command line.
 _ROLES = {
     " node ": "node",
@@ -72,7 +76,8 @@ _TEMPLATE = b'{"@class":"%s","key":1%%012d,"text":"%%s"}' % CLASS.encode()
 _TEXT_BYTES = RECORD_BYTES - len(_TEMPLATE % (0, b""))
 _TEXTS = [body(number)[-2 - _TEXT_BYTES : -2] for number in range(8191)]
 # Odd and no multiple of 5, so that no two records get the same key.
-_KEY_FACTOR, _KEY_MODULUS = 618_033_988_749, 10**12
+_KEY_FACTOR = 618_033_988_749
+_KEY_MODULUS = 10**12
 
 
 def encode_record(number: int, salt: int = 0) -> bytes:
@@ -123,7 +128,8 @@ class ScaleRun:
                 click.echo(f"{self.records:,} records, {name}: ", err=True, nl=False)
                 result.noise = asdict(machine_noise(self._directory))
                 step(result)
-                result.done, result.records = True, self.records
+                result.done = True
+                result.records = self.records
                 self._save()
                 click.echo(f"{result.seconds:.1f} s", err=True)
 
@@ -208,7 +214,8 @@ class ScaleRun:
 
     def _restore(self, result: StepResult) -> None:
         """Restore one node. The command reads the store back, and compares it with the snapshot."""
-        restored, repository = self._directory / "restored", self._cluster / "repository"
+        restored = self._directory / "restored"
+        repository = self._cluster / "repository"
         remove_tree(restored)
         result.seconds = result.processor_seconds = 0.0
         with measure_processes(result):
@@ -239,7 +246,8 @@ def _list_measured(scale_run: ScaleRun) -> list[str]:
 
 def _format_row(name: str, results: Mapping[str, StepResult], first: Mapping[str, StepResult]) -> dict[str, object]:
     """Return the row of a step. Its growth compares its time for each record with that in the first size."""
-    result, base = results[name], first.get(name)
+    result = results[name]
+    base = first.get(name)
     record_s = result.seconds / result.records
     return {
         "step": name,
@@ -315,14 +323,16 @@ def finish_interrupted_backup() -> None:
 def measure_processes(result: StepResult) -> Iterator[None]:
     """Add the time of the block to a result while it runs, and the processor time and memory of all child processes."""
     processor_s = {pid: _read_processor_s(pid) for pid, _ in list_descendants(os.getpid())}
-    sampled_at_s, ended = time.perf_counter(), threading.Event()
+    sampled_at_s = time.perf_counter()
+    ended = threading.Event()
 
     def sample_until_ended() -> None:
         nonlocal sampled_at_s
         is_last = False
         while not is_last:
             is_last, now_s = ended.wait(_SAMPLE_INTERVAL_S), time.perf_counter()
-            result.seconds, sampled_at_s = result.seconds + now_s - sampled_at_s, now_s
+            result.seconds = result.seconds + now_s - sampled_at_s
+            sampled_at_s = now_s
             for pid, command in list_descendants(os.getpid()):
                 role = next((role for text, role in _ROLES.items() if text in command), "command")
                 # Another thread may save the result, so the dictionary is replaced.

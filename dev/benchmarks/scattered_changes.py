@@ -26,7 +26,8 @@ async def measure_uploads(plan: Plan, directory: Path) -> Findings:
 
     The backups of one series depend on each other, because deltas grow. So each series is one sample.
     """
-    findings, random = Findings(), Random(1)
+    findings = Findings()
+    random = Random(1)
     for _ in range(plan.long_rounds):
         with fresh_directory(directory) as fresh, open_bucket(fresh) as (proxy, repository):
             async with QuiesceSystem(fresh / "quiesce", repository) as quiesce:
@@ -52,7 +53,8 @@ async def measure_uploads(plan: Plan, directory: Path) -> Findings:
 
 async def _count_backup_bytes(quiesce: QuiesceSystem, proxy: Proxy, *, full: bool) -> tuple[int, int]:
     """Take a backup, and return the uploaded and the downloaded bytes."""
-    uploaded, downloaded = sum(proxy.request_bytes), sum(proxy.answer_bytes)
+    uploaded = sum(proxy.request_bytes)
+    downloaded = sum(proxy.answer_bytes)
     await quiesce.back_up(full=full)
     return sum(proxy.request_bytes) - uploaded, sum(proxy.answer_bytes) - downloaded
 

@@ -25,10 +25,13 @@ from quiesce import Client
 from quiesce.v1.records_pb2 import RECORD_KIND_DOCUMENT, Create, Operation
 
 # The goals, which the table shows in the place of another system.
-_LAG_S, _COPY_LAG_S, _PROMOTION_S = 6, 20, 10
+_LAG_S = 6
+_COPY_LAG_S = 20
+_PROMOTION_S = 10
 # A round must span several copies of the archive.
 _LOADS_PER_ROUND = 12
-_BATCH_RECORDS, _WRITERS = 1_000, 8
+_BATCH_RECORDS = 1_000
+_WRITERS = 8
 _POLL_S = 0.05
 
 
@@ -38,7 +41,8 @@ def build_batch(count: int) -> list[Operation]:
 
 def write_batches(primary: Cluster, records: int) -> float:
     """Write at full speed, and return the seconds."""
-    batch, began_s = build_batch(_BATCH_RECORDS), time.monotonic()
+    batch = build_batch(_BATCH_RECORDS)
+    began_s = time.monotonic()
     with primary.client() as client, ThreadPoolExecutor(_WRITERS) as threads:
         list(threads.map(lambda _: client.database(DATABASE).write(batch).log_index, range(records // _BATCH_RECORDS)))
     return time.monotonic() - began_s
@@ -76,7 +80,9 @@ def read_followed_index(client: Client, address: str) -> int:
 
 def measure_lag_s(primary: Cluster, standby: Cluster, load_s: float) -> float:
     """Return the p99 of the time from the answer to a write until the standby has it, at up to 200 records/s."""
-    deadline_s, batch, lags_s = time.monotonic() + load_s, build_batch(10), []
+    deadline_s = time.monotonic() + load_s
+    batch = build_batch(10)
+    lags_s = []
     waiting: deque[tuple[int, float]] = deque()
     with primary.client() as writer, standby.client() as reader:
         while time.monotonic() < deadline_s + (120 if waiting else 0):
@@ -97,7 +103,8 @@ def measure_catch_up(primary: Cluster, standby: Cluster, records: int) -> tuple[
     first = read_newest_status(primary).applied_index
     write_s = write_batches(primary, records)
     wait_until_restorable(primary)
-    last, leader = read_newest_status(primary).change_log.last.index, standby.members[standby.leader()]
+    last = read_newest_status(primary).change_log.last.index
+    leader = standby.members[standby.leader()]
     standby.coordinator.start()
     with standby.client() as client:
         until(lambda: read_followed_index(client, leader) > first, 120, "the follower runs", every_s=_POLL_S)
@@ -116,7 +123,8 @@ def measure_promotion_s(primary: Cluster, standby: Cluster) -> float:
 
 
 def _measure_sites(plan: Plan, directory: Path) -> Findings:
-    findings, load_s = Findings(), _LOADS_PER_ROUND * plan.load_s
+    findings = Findings()
+    load_s = _LOADS_PER_ROUND * plan.load_s
     with open_sites(directory, plan.small_records, through_copy=True) as sites:
         for _ in range(plan.long_rounds):
             findings.add("copy", lag_s=measure_lag_s(*sites, load_s), goal_s=_COPY_LAG_S)

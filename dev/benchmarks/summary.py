@@ -79,7 +79,8 @@ def _divide_samples(numerator: str, denominator: str, result: Result) -> Estimat
     if stored := result["ratios"].get(f"{numerator} / {denominator}"):
         value, interval = stored
         return Estimate(value, interval and tuple(interval))
-    above, below = result["samples"].get(numerator), result["samples"].get(denominator)
+    above = result["samples"].get(numerator)
+    below = result["samples"].get(denominator)
     return estimate_ratio(above, below) if above and below else None
 
 

@@ -86,7 +86,8 @@ class QuiesceSystem:
         return {daemon.pid: self.cluster.data(node_id) for node_id, daemon in self.cluster.nodes.items()}
 
     def build_target(self) -> Target:
-        leader, members = self.cluster.members[self.cluster.leader()], list(self.cluster.members.values())
+        leader = self.cluster.members[self.cluster.leader()]
+        members = list(self.cluster.members.values())
         return Target("quiesce", leader, members, self.server_pids(), len(self._rids), self._rids[0].cluster)
 
     async def fill(self, numbers: range, build_body: Callable[[int], bytes] = body) -> None:

@@ -22,7 +22,8 @@ from dev.harness.paths import program
 from dev.harness.s3_server import BUCKET, SECRET, BucketServer
 from dev.harness.waiting import until
 
-ACCOUNT, ACCOUNT_KEY = "quiesce", base64.b64encode(SECRET.encode()).decode()
+ACCOUNT = "quiesce"
+ACCOUNT_KEY = base64.b64encode(SECRET.encode()).decode()
 _AZURE_VERSION = "2019-12-12"
 _GOOGLE_TOKEN = "only-tests-use-this-token"  # noqa: S105
 
@@ -174,7 +175,8 @@ class GoogleServer(_Emulator):
         path = f"/upload/storage/v1/b/{BUCKET}/o?uploadType=multipart"
         if generation := headers.get("x-goog-if-generation-match"):
             path += f"&ifGenerationMatch={generation}"
-        prefix, boundary = "x-goog-meta-", "c3f1a7e09b5d4268"
+        prefix = "x-goog-meta-"
+        boundary = "c3f1a7e09b5d4268"
         metadata = {key.removeprefix(prefix): value for key, value in headers.items() if key.startswith(prefix)}
         description = json.dumps({"name": name, "metadata": metadata})
         head = f"--{boundary}\r\n\r\n{description}\r\n--{boundary}\r\nContent-Type: application/octet-stream\r\n\r\n"

@@ -83,7 +83,8 @@ def free_ports(count: int) -> list[int]:
 
 def free_port_range(count: int) -> int:
     """Return the first of `count` such ports in a row. The internal ports that belong to them are free, too."""
-    ports, first = _reserve_ports(), 0
+    ports = _reserve_ports()
+    first = 0
     for port in itertools.islice(ports, _PORTS_PER_PROCESS):
         if not _is_free(port):
             first = 0

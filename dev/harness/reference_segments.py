@@ -41,13 +41,15 @@ def encode_page(page: int, records: Iterable[tuple[int, int, int, bytes]]) -> It
     """
     first = page * PAGE_POSITIONS
     held: list[tuple[int, int, int, bytes]] = []
-    size, last = _HEADER.size, -1
+    size = _HEADER.size
+    last = -1
     for record in records:
         grown = _PER_RECORD + len(record[3])
         if held and size + grown > pages.SEGMENT_BYTES:
             yield _encode(first, held, last), len(held)
             last = held[-1][0] - first
-            held, size = [], _HEADER.size
+            held = []
+            size = _HEADER.size
         held.append(record)
         size += grown
     if held:
@@ -83,8 +85,10 @@ def decode_segment(page: int, raw: bytes) -> list[SnapshotRecord]:
     if not 0 < count <= PAGE_POSITIONS or len(raw) < body:
         raise MalformedObject(f"a segment of {len(raw)} bytes cannot hold {count} records")
     columns = struct.unpack_from(f">{count}H{count}I{count}B{count}I", raw, _HEADER.size)
-    offsets, versions = columns[:count], columns[count : 2 * count]
-    kinds, lengths = columns[2 * count : 3 * count], columns[3 * count :]
+    offsets = columns[:count]
+    versions = columns[count : 2 * count]
+    kinds = columns[2 * count : 3 * count]
+    lengths = columns[3 * count :]
     if body + sum(lengths) != len(raw):
         raise MalformedObject(f"a segment is {len(raw)} bytes long, not {body + sum(lengths)}")
     if not _KINDS.issuperset(kinds):

@@ -15,7 +15,8 @@ from dev.harness.paths import program
 from dev.harness.waiting import until
 from quiesce_core.repository.storage.bucket_connection import get_api_session
 
-KEY, SECRET = "quiesce-tests", "a secret that only tests use"
+KEY = "quiesce-tests"
+SECRET = "a secret that only tests use"
 BUCKET = "backups"
 # This bucket has object lock.
 LOCKED_BUCKET = "locked-backups"

@@ -50,7 +50,8 @@ def repeated_classes(trees: Trees) -> Iterator[str]:
 
 
 def find_unused_functions(trees: Trees) -> Iterator[str]:
-    functions, used_names = [], defaultdict(set)
+    functions = []
+    used_names = defaultdict(set)
     for path, tree in trees.items():
         for node in ast.walk(tree):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and _PRIVATE_NAME.fullmatch(node.name):

@@ -37,7 +37,8 @@ def _describe(kind: ConditionKind, source: str) -> str:
 
 def render_conditions() -> str:
     """Return the page. Each kind is a heading, because alerts link to its anchor."""
-    lines, source = [_INTRODUCTION], inspect.getsource(ConditionKind)
+    lines = [_INTRODUCTION]
+    source = inspect.getsource(ConditionKind)
     [group] = YAML(typ="safe").load(ROOT / "deploy/prometheus/rules.yml")["groups"]
     for rule in group["rules"]:
         path = rule["annotations"]["runbook_url"].removeprefix("{{ $externalLabels.quiesce_docs }}")

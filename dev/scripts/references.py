@@ -242,7 +242,8 @@ class ProtoFile:
         return join_blocks(f"### {name.removeprefix(PACKAGE_PREFIX)}", self._comments[path], *blocks)
 
     def _add_service(self, service: ServiceDescriptorProto, path: tuple[int, ...]) -> None:
-        name, blocks = PACKAGE_PREFIX + service.name, []
+        name = PACKAGE_PREFIX + service.name
+        blocks = []
         for index, method in enumerate(service.method):
             request = "stream " * method.client_streaming + link_type(method.input_type)
             response = "stream " * method.server_streaming + link_type(method.output_type)

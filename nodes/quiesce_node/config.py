@@ -254,7 +254,8 @@ def parse_node_config(values: Mapping[str, object]) -> NodeConfig:
         InvalidConfiguration: a key is missing, malformed, or contradicts another one. The error names it.
     """
     parsed = parse_values(KEYS, values)
-    node_id, members = parsed["node_id"], parsed["members"]
+    node_id = parsed["node_id"]
+    members = parsed["members"]
     if members and node_id not in members:
         raise InvalidConfiguration(detail=f"members: node {node_id} (node_id) is missing")
     parsed["listen"] = parsed["listen"] or parse_node_address("listen", f"127.0.0.1:{DEFAULT_BASE_PORT + node_id}")

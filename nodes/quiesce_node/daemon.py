@@ -194,7 +194,8 @@ async def _acquire_resources_and_run_node(config: NodeConfig, data: DataDirector
     elif identity.removed:
         raise reasons.node_removed(node_id=identity.node_id, cluster_id=identity.cluster_id)
     # Open both ports before the directory is locked: if an address is in use, nothing must be written.
-    server, peer_server = _open_client_server(config), PeerServer(config.node_id, to_internal_address(config.listen))
+    server = _open_client_server(config)
+    peer_server = PeerServer(config.node_id, to_internal_address(config.listen))
     await peer_server.start()
     try:
         data.lock()
@@ -432,7 +433,8 @@ class RunningNode:
         self._node_service = self._create_node_service()
 
     def _create_consensus(self) -> Consensus:
-        config, identity = self._config, self._identity
+        config = self._config
+        identity = self._identity
         options = _build_consensus_options(config, self._data, self._watermark)
         return Consensus(
             node_id=identity.node_id,
@@ -448,7 +450,9 @@ class RunningNode:
 
     def _create_workers(self) -> None:
         """Create the parts that read checkpoints in other processes."""
-        identity, data, watermark = self._identity, self._data, self._watermark
+        identity = self._identity
+        data = self._data
+        watermark = self._watermark
         self._scrubber = Scrubber(
             identity,
             data,
@@ -488,7 +492,9 @@ class RunningNode:
 
     def _create_disk_upkeep(self) -> None:
         """Create the parts that keep free space on the disk, and watch its speed."""
-        config, data, watermark = self._config, self._data, self._watermark
+        config = self._config
+        data = self._data
+        watermark = self._watermark
         ballast_bytes = min(watermark.reserve, FULL_WORKSPACE_BYTES) // 2
         ballast = Ballast(data.ballast, ballast_bytes if config.disk_ballast is None else config.disk_ballast)
         self._compactor = Compactor(self._state.store, data, watermark, ballast, self._calls.scans)
@@ -553,7 +559,10 @@ class RunningNode:
 
     def _register_services(self) -> None:
         """Create the services for clients, and add all services to the server."""
-        server, calls, proposals, latencies = self._server, self._calls, self._proposals, self._latencies
+        server = self._server
+        calls = self._calls
+        proposals = self._proposals
+        latencies = self._latencies
         reads = ViewProvider(self._consensus, self._state)
         scheduler = ReadScheduler(calls, self._read_executor)
         records = RecordsService(
@@ -809,11 +818,14 @@ async def warn_while_leaderless(
         PeersUnreachable: there was no leader in time.
     """
     started_at = warned_at = time.monotonic()
-    known_leader, had_leader = 0, False
+    known_leader = 0
+    had_leader = False
     while True:
-        now, current_leader = time.monotonic(), get_leader_id()
+        now = time.monotonic()
+        current_leader = get_leader_id()
         if current_leader != known_leader:
-            known_leader, warned_at = current_leader, now
+            known_leader = current_leader
+            warned_at = now
         had_leader = had_leader or current_leader != 0
         if not current_leader and now - warned_at >= _WARNING_INTERVAL_S:
             warned_at = now

@@ -449,8 +449,10 @@ def _parse_identity(path: Path, document: Mapping[str, Any]) -> NodeIdentity:
     if document["format"] != _FORMAT:
         raise DamagedStore(path=path, detail=f"format {document['format']} is not known to this version")
     members = parse_members("members", document["members"])
-    node_id, cluster_id = parse_node_id("node_id", document["node_id"]), str(document["cluster_id"])
-    configured, removed = parse_members("configured", document["configured"]), document["removed"] is True
+    node_id = parse_node_id("node_id", document["node_id"])
+    cluster_id = str(document["cluster_id"])
+    configured = parse_members("configured", document["configured"])
+    removed = document["removed"] is True
     ancestors = msgspec.convert(document["ancestors"], tuple[Ancestor, ...])
     restored_by = None
     if "restored_by" in document:

@@ -90,7 +90,8 @@ async def test_fault_ends_the_child_with_an_error(
     program: ChildProgram[Any], fault: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     statement, text = FAULTS[fault]
-    function, statement = program.entry.partition(":")[2], statement.format(memory_bytes=program.memory_bytes)
+    function = program.entry.partition(":")[2]
+    statement = statement.format(memory_bytes=program.memory_bytes)
     (tmp_path / "site/sitecustomize.py").write_text(_PLANT_FAULT.format(function=function, statement=statement))
     if fault == "stalled":
         monkeypatch.setattr(children, "START_TIMEOUT_S", 0)

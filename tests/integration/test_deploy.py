@@ -89,7 +89,8 @@ def test_systemd_accepts_unit(project_root: Path, tmp_path: Path, daemon: str) -
 
 def sections(unit: str) -> list[tuple[str, str, str]]:
     """Return (section, key, value) of each line."""
-    section, found = "", list[tuple[str, str, str]]()
+    section = ""
+    found = list[tuple[str, str, str]]()
     for line in unit.splitlines():
         if line.startswith("["):
             section = line.strip("[]")
@@ -118,7 +119,8 @@ def test_units_may_write_to_configured_directories(project_root: Path) -> None:
 
 NODES = ("node-1", "node-2", "node-3")
 COORDINATORS = ("coordinator-1", "coordinator-2")
-REPOSITORY, CERTIFICATES = "/var/lib/quiesce-repository", "/var/lib/quiesce-certs"
+REPOSITORY = "/var/lib/quiesce-repository"
+CERTIFICATES = "/var/lib/quiesce-certs"
 
 
 @pytest.fixture(scope="module")

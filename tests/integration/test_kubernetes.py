@@ -88,7 +88,8 @@ POD_VALUES = SPEC_VALUES | {
     "extraVolumeMounts": [{"name": "trust", "mountPath": "/trust"}],
 }
 POD_OPTIONS = tuple(f"--set-json={name}={json.dumps(value)}" for name, value in POD_VALUES.items())
-WAITING_STATUS, SERVING_STATUS = NodeStatus(serving=SERVING_STATE_AWAITING_RESTORE), NodeStatus()
+WAITING_STATUS = NodeStatus(serving=SERVING_STATE_AWAITING_RESTORE)
+SERVING_STATUS = NodeStatus()
 NO_ANSWER = NoAnswer(addresses="all", seconds="2", detail="none")
 
 # Do not change the results.
@@ -168,7 +169,8 @@ def test_common_values_reach_every_pod(owner: tuple[str, str]) -> None:
     objects = render_cached_chart(*OTHER_OPTIONS, *POD_OPTIONS)
     assert {key for key, manifest in objects.items() if "template" in manifest.get("spec", ())} == {*POD_OWNERS}
     assert all(manifest["metadata"]["labels"] == {"team": "data"} for manifest in objects.values())
-    metadata, spec = objects[owner]["spec"]["template"]["metadata"], get_pod_spec(objects, owner)
+    metadata = objects[owner]["spec"]["template"]["metadata"]
+    spec = get_pod_spec(objects, owner)
     app = "quiesce-node" if owner == NODE_SET else owner[1]
     assert metadata["labels"] == {"app": app, "team": "data", "tier": "store"}
     assert metadata["annotations"]["mesh"] == "off"
@@ -184,7 +186,8 @@ def test_common_values_reach_every_pod(owner: tuple[str, str]) -> None:
 
 def test_component_replaces_common_value_and_nodes_stay_apart() -> None:
     objects = render_chart(*POD_OPTIONS, "--set=nodes.nodeSelector.disk=fast", "--set-json=nodes.tolerations=[]")
-    nodes, coordinators = get_pod_spec(objects, NODE_SET), get_pod_spec(objects, COORDINATORS)
+    nodes = get_pod_spec(objects, NODE_SET)
+    coordinators = get_pod_spec(objects, COORDINATORS)
     assert (nodes["nodeSelector"], coordinators["nodeSelector"]) == ({"disk": "fast"}, {"pool": "general"})
     assert "tolerations" not in nodes
     rules = nodes["affinity"]["podAntiAffinity"][REQUIRED]
@@ -384,7 +387,8 @@ def test_the_commands_of_the_guide_are_valid(project_root: Path) -> None:
     commands = re.findall(r"^(?:kubectl exec (?:-it )?\S+ -- )?quiesce (.*)$", guide, re.MULTILINE)
     assert len(commands) > 4
     for text in commands:
-        words, command = shlex.split(text.replace("ID_OF_POD_", "")), cli
+        words = shlex.split(text.replace("ID_OF_POD_", ""))
+        command = cli
         while isinstance(command, click.Group) and words:
             command = command.get_command(click.Context(command), words.pop(0))
         parse_arguments(command, words, {})

@@ -56,7 +56,8 @@ def test_shards_continue_after_a_failure_and_begin_again_after_success(tmp_path:
 
 
 def test_promise_needs_a_quick_scenario_and_a_fault_in_ci() -> None:
-    quick, faulty = Proof("P3", QUICK, "e2e/promises/a.py", "", ""), Proof("P3", CI, "e2e/b.py", "", "a kill")
+    quick = Proof("P3", QUICK, "e2e/promises/a.py", "", "")
+    faulty = Proof("P3", CI, "e2e/b.py", "", "a kill")
     assert not list(find_gaps(["P3"], [quick, faulty]))
     for proofs in (
         [quick],

@@ -101,7 +101,8 @@ def simulate_register(seed: int, operations: int, clients: int, unknown: float) 
 
 
 def _apply_effects(effects: list[tuple[int, int, Operation]], rng: random.Random) -> None:
-    version, value = 1, -1
+    version = 1
+    value = -1
     for _, number, one in sorted(effects, key=lambda effect: effect[:2]):
         if one.kind == "read":
             one.result = (version, value)
@@ -112,6 +113,7 @@ def _apply_effects(effects: list[tuple[int, int, Operation]], rng: random.Random
             one.result = (expected == version, version + (expected == version))
             if expected != version:
                 continue
-        version, value = version + 1, number
+        version = version + 1
+        value = number
         if one.kind == "write":
             one.result = version

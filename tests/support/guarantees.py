@@ -51,7 +51,8 @@ class _Collector:
         if item.get_closest_marker("long"):
             command = ALL
         for node, mark in item.iter_markers_with_node("promise"):
-            name, fault = item.originalname if node is item else "", mark.kwargs.get("fault", "")
+            name = item.originalname if node is item else ""
+            fault = mark.kwargs.get("fault", "")
             self.proofs |= {Proof(promise, command, path, name, fault) for promise in mark.args}
 
 
@@ -89,7 +90,8 @@ def render_tests(promise: str, proofs: Collection[Proof]) -> str:
 
 
 def main() -> None:
-    promises, proofs = re.findall(r"(?m)^\| \[(P\d+)\]", PAGE.read_text()), collect_proofs()
+    promises = re.findall(r"(?m)^\| \[(P\d+)\]", PAGE.read_text())
+    proofs = collect_proofs()
     if gaps := list(find_gaps(promises, proofs)):
         sys.exit("\n".join(gaps))
     page = _HEADER + "".join(render_tests(promise, proofs) for promise in promises)

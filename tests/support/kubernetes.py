@@ -17,8 +17,10 @@ MANIFESTS = CHART / "manifests"
 OVERLAY = ROOT / "deploy" / "kubernetes"
 NODES = {number: f"quiesce-{number - 1}.quiesce-nodes.quiesce.svc:7101" for number in (1, 2, 3)}
 # Kinds and names of the objects that have pods.
-NODE_SET, COORDINATORS = ("StatefulSet", "quiesce"), ("Deployment", "quiesce-coordinator")
-RESTORE_JOB, WEB_SERVER = ("Job", "quiesce-restore"), ("Deployment", "quiesce-web")
+NODE_SET = ("StatefulSet", "quiesce")
+COORDINATORS = ("Deployment", "quiesce-coordinator")
+RESTORE_JOB = ("Job", "quiesce-restore")
+WEB_SERVER = ("Deployment", "quiesce-web")
 MEMBER_CHECK = ("Job", "quiesce-check-members")
 
 # By kind and name.

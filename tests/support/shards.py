@@ -31,13 +31,15 @@ def list_shards() -> dict[str, list[str]]:
 def run_shards(shards: Mapping[str, list[str]], names: Collection[str], directory: Path) -> list[str]:
     """Run the named shards, or else all that have not passed. Return those that have failed."""
     directory.mkdir(parents=True, exist_ok=True)
-    stamps, failed = {name: directory / f"{name}.passed" for name in shards}, []
+    stamps = {name: directory / f"{name}.passed" for name in shards}
+    failed = []
     for name in names or shards:
         if stamps[name].exists() and not names:
             print(f"{name}: passed earlier, {stamps[name].read_text()}")
             continue
         stamps[name].unlink(missing_ok=True)
-        log, began_s = directory / f"{name}.log", time.monotonic()
+        log = directory / f"{name}.log"
+        began_s = time.monotonic()
         print(f"{name}: running, with its output in {log}", flush=True)
         with log.open("w") as output:
             code = subprocess.call([sys.executable, *shards[name]], cwd=ROOT, stdout=output, stderr=output)

@@ -12,7 +12,8 @@ from collections.abc import Mapping, Sequence
 from dev.harness.paths import ROOT
 
 ANSWERS_WITHIN_S = 60
-_CURSOR_QUERY, _CURSOR_ANSWER = b"\x1b[6n", "\x1b[1;1R"
+_CURSOR_QUERY = b"\x1b[6n"
+_CURSOR_ANSWER = "\x1b[1;1R"
 
 
 class PseudoTerminal:

@@ -105,7 +105,8 @@ class VirtualClocksLoop(JumpingLoop):
         return self._origins_ns[name] + round(self.time() * 1e9) + next(self._readings)
 
     def run_forever(self) -> None:
-        loop_thread, start = threading.current_thread(), threading.Thread.start
+        loop_thread = threading.current_thread()
+        start = threading.Thread.start
 
         def start_and_track(thread: threading.Thread) -> None:
             start(thread)

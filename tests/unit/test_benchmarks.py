@@ -59,7 +59,8 @@ def test_too_few_samples_give_no_interval_and_no_verdict() -> None:
 
 @pytest.mark.parametrize("rounds", [2, 5, 11])
 def test_interval_covers_the_true_ratio_in_95_of_100_runs(rounds: int) -> None:
-    random, covered = Random(rounds), 0
+    random = Random(rounds)
+    covered = 0
     for _ in range(500):
         machine = [random.lognormvariate(0, 1) for _ in range(rounds)]
         ours = [1.5 * speed * random.lognormvariate(0, 0.1) for speed in machine]
@@ -150,7 +151,8 @@ def test_changes_are_scattered_and_have_new_texts() -> None:
 
 
 def test_ratio_above_one_is_better_for_costs_and_for_rates() -> None:
-    double, single = [2, 2.02, 1.98], [1, 1, 1]
+    double = [2, 2.02, 1.98]
+    single = [1, 1, 1]
     samples = {"our_s": double, "their_s": single, "our rate": double, "their rate": single, "noisy_s": [0.5, 1, 2]}
     rows = [
         Row("Time", "our_s", "their_s", "peer", 1.5),
@@ -196,7 +198,8 @@ def test_results_of_older_benchmarks_are_ignored(tmp_path: Path) -> None:
 
 
 def test_page_shows_the_stored_results() -> None:
-    results, text = page.read_results(FOLDER), (FOLDER / page.PAGE_NAME).read_text()
+    results = page.read_results(FOLDER)
+    text = (FOLDER / page.PAGE_NAME).read_text()
     assert page.render_page(results) == text, "run: .venv/bin/python -m dev.benchmarks.page"
     assert (FOLDER / page.PLOT_NAME).read_text() == draw_goals(CASES, results)
     assert (FOLDER / page.DRAIN_PLOT_NAME).read_text() == draw_drain(results["drain"])

@@ -20,7 +20,8 @@ from quiesce_core.daemon.child_protocol import Parent
 
 def import_file(task: ImportTask, parent: Parent[ImportResponse]) -> None:
     """Import the received file. SIGTERM removes an unfinished import."""
-    header, output = task.header, _ResponseOutput(parent, ImportResponse)
+    header = task.header
+    output = _ResponseOutput(parent, ImportResponse)
     with _rename_file_in_errors(header.file_name or "the file"):
         options = import_options_from_message(header.settings)
         import_in_process(task.cluster, task.file, header.database, options, output)
@@ -28,7 +29,8 @@ def import_file(task: ImportTask, parent: Parent[ImportResponse]) -> None:
 
 def export_file(task: ExportTask, parent: Parent[ExportResponse]) -> None:
     """Export a database to a file."""
-    request, output = task.request, _ResponseOutput(parent, ExportResponse)
+    request = task.request
+    output = _ResponseOutput(parent, ExportResponse)
     with _rename_file_in_errors(request.database):
         export_with_defaults(output, task.cluster, request.database, task.file, gzip=not request.plain)
 

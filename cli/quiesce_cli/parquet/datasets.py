@@ -15,7 +15,10 @@ from quiesce.records.schema import Schema
 from quiesce.unicode import to_upper_case
 from quiesce.v1.databases_pb2 import DATABASE_STATE_IMPORTING, PropertyDefinition
 
-RID_COLUMN, VERSION_COLUMN, CLASS_COLUMN, JSON_COLUMN = "_rid", "_version", "_class", "_json"
+RID_COLUMN = "_rid"
+VERSION_COLUMN = "_version"
+CLASS_COLUMN = "_class"
+JSON_COLUMN = "_json"
 # It has a dash, so no class gets this name.
 _CLASSLESS_DIRECTORY = "no-class"
 # Engines skip names that begin with `_` or `.`, read `a=b` as a partition, and expand `*`, `[` and `{`.
@@ -112,7 +115,8 @@ def _plan_column(name: str, declared: PropertyDefinition) -> PropertyColumn:
     if collection:
         value_type = "LINK" if property_type.startswith("LINK") else to_upper_case(declared.linked_type)
     if value_type not in _VALUE_TYPES:
-        collection, value_type = "", "JSON"
+        collection = ""
+        value_type = "JSON"
     return PropertyColumn(name, declared.name, property_type, collection, value_type)
 
 

@@ -126,7 +126,8 @@ class _DatasetWriter:
         self._find_day: Callable[[int], int | None] | None = None
         self._open: tuple[DatasetReport, list[PropertyColumn], ParquetEncoder] | None = None
         self._done_records = 0
-        self._schema, self._log_index = Schema(first_message.database), first_message.index
+        self._schema = Schema(first_message.database)
+        self._log_index = first_message.index
         for dataset in select_datasets(self._schema, include_classes, exclude_classes):
             self._reports.append(self._create_report(dataset))
             self._reports_by_cluster |= dict.fromkeys(dataset.cluster_ids, self._reports[-1])

@@ -520,7 +520,8 @@ class StagedProgress:
         if self._bar is None or title != self.title:
             self.complete()
             progress = self._output.show_progress(title, total=total, unit=unit)
-            self._bar, self.title = self._bars.enter_context(progress), title
+            self._bar = self._bars.enter_context(progress)
+            self.title = title
         self._bar.update(done, total, **details)
         self._total = total
 
@@ -533,7 +534,8 @@ class StagedProgress:
     def close(self) -> None:
         """End the current bar."""
         self._bars.close()
-        self._bar, self.title = None, ""
+        self._bar = None
+        self.title = ""
 
 
 pass_output = click.make_pass_decorator(Output)

@@ -139,7 +139,8 @@ def format_source(request: RecoverRequest) -> str:
 
 def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
     """Return what the recovery of a part would do, or has done. The first line has all that a user must know."""
-    request, part = job.recovery.request, job.recovery.report.part
+    request = job.recovery.request
+    part = job.recovery.report.part
     lines = _describe_undo(job) if request.HasField("undo") else _describe_selection(job)
     if job.recovery.report.records and not request.dry_run:
         lines.insert(1, "It took one atomic write." if part.atomic else "It was written in steps, not atomically.")
@@ -159,7 +160,8 @@ def describe_part(job: Job, *, lists_skipped: bool = False) -> str:
 
 
 def _describe_selection(job: Job) -> list[str]:
-    request, part = job.recovery.request, job.recovery.report.part
+    request = job.recovery.request
+    part = job.recovery.report.part
     source = f"`{job.recovery.report.database}` {format_source(request)}"
     if not part.selected and not changes_anything(part):
         return [f"Nothing to recover in {source}: no record matches the selection."]
@@ -201,8 +203,11 @@ def _list_remarks(part: PartReport) -> list[str]:
 
 
 def _describe_undo(job: Job) -> list[str]:
-    request, part, undo = job.recovery.request, job.recovery.report.part, job.recovery.request.undo.resolved
-    total, is_single = undo.total, len(undo.ids) == 1
+    request = job.recovery.request
+    part = job.recovery.report.part
+    undo = job.recovery.request.undo.resolved
+    total = undo.total
+    is_single = len(undo.ids) == 1
     subject = f"statement {format_statement_id(total.id)}" if is_single else f"{len(undo.ids):,} statements"
     subject += f" in `{total.database}`"
     counts = {"reverted": part.reverted, "put back": part.put_back, "deleted": part.deleted, "relinked": part.relinked}
@@ -211,7 +216,8 @@ def _describe_undo(job: Job) -> list[str]:
     if not (job.recovery.report.records or job.recovery.report.statement_id):
         lines = [f"Nothing {'can be undone' if part.skipped else 'to undo'} of {subject}."]
     elif request.dry_run:
-        first, last = format_time(total.first_ms), format_time(total.last_ms)
+        first = format_time(total.first_ms)
+        last = format_time(total.last_ms)
         time = f"The statement is of {first}" if is_single else f"The statements are from {first} to {last}"
         author = f", by {total.user}" if total.user else ""
         lines = [f"This undoes {subject}, and changes {changes}.", f"{time}{author}."]

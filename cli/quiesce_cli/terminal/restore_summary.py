@@ -146,7 +146,8 @@ class RestoreSummary:
                 "changes came through a plain repository, which stores no passwords or tokens. Create them again, or "
                 "restore from another encrypted repository."
             )
-        snapshot_ms, target = self.snapshot.log_position.time_ms, self.options.target
+        snapshot_ms = self.snapshot.log_position.time_ms
+        target = self.options.target
         users_ms = self.point.time_ms if self.point and user_table.changes_logged else snapshot_ms
         is_end_of_archive = target is not None and target.end and users_ms > snapshot_ms
         if user_table.user_count and not (is_end_of_archive or self.options.standby):

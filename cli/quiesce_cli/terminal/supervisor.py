@@ -57,7 +57,8 @@ class Supervisor:
                 task.cancel()
 
     async def _keep_running(self, name: str) -> None:
-        clock, backoff_s = asyncio.get_running_loop().time, INITIAL_BACKOFF_S
+        clock = asyncio.get_running_loop().time
+        backoff_s = INITIAL_BACKOFF_S
         while not self._stop_requested.is_set():
             started_s = clock()
             # In their own process groups, the children do not get Ctrl-C: this process stops them in order. They share
@@ -72,7 +73,8 @@ class Supervisor:
             del self._running[name]
             if self._stop_requested.is_set():
                 return
-            ending, last_line = f"{name} {describe_exit_code(code)}", child.read_last_log_line()
+            ending = f"{name} {describe_exit_code(code)}"
+            last_line = child.read_last_log_line()
             if code == ExitCode.FINAL:
                 self._print_message(f"{ending}, and will not restart. Last line of its log: {last_line}")
                 return

@@ -15,7 +15,8 @@ from quiesce_core.snapshot.lineage import Lineage, build_id_selector
 def describe_window(window: RecoveryWindow) -> tuple[dict[str, Any], list[str]]:
     """Return the JSON form and the lines of a window: each timeline, and then the damage."""
     rule = LineageRule(window)
-    timelines, lines = [], []
+    timelines = []
+    lines = []
     for timeline in sorted(window.timelines.values(), key=lambda timeline: min(timeline.list_times_ms(), default=0)):
         if timeline.snapshots or timeline.outline.spans:
             result, timeline_lines = _describe_timeline(rule, timeline)

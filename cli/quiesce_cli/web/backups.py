@@ -102,12 +102,14 @@ class SnapshotInventory:
 
     def describe_snapshot(self, snapshot: SnapshotSummary) -> dict[str, Any]:
         """Return a snapshot as JSON, with the repository to read it from, and all that have it."""
-        repository, copies = self._choose_repository(snapshot.id), self.list_intact_copies(snapshot.id)
+        repository = self._choose_repository(snapshot.id)
+        copies = self.list_intact_copies(snapshot.id)
         return {**to_json_form(snapshot), "repository": repository, "copies": copies}
 
     def describe_repository(self, name: str, policies: Sequence[Policy], lineage: Lineage | None) -> dict[str, Any]:
         """Return a repository as JSON, with the policies that write to it, and how complete their copies are."""
-        status, snapshots = self.repositories[name], self.select_by_lineage(lineage)
+        status = self.repositories[name]
+        snapshots = self.select_by_lineage(lineage)
         stored = [snapshot for snapshot in snapshots if name in self.list_intact_copies(snapshot.id)]
 
         def describe_copies(policy: Policy) -> dict[str, Any]:

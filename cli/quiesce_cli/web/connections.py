@@ -91,7 +91,8 @@ class CountingListener(socket.socket):
             self._must_pause = False
             raise BlockingIOError
         accepted, client = super().accept()
-        connection, principal = HttpConnection(accepted.detach()), Principal.from_address(client[0])
+        connection = HttpConnection(accepted.detach())
+        principal = Principal.from_address(client[0])
         self._must_pause = not self._pool.has_share(principal)
         try:
             slot = self._pool.acquire(principal, evict=connection.disconnect)

@@ -267,7 +267,8 @@ async def handle_export(request: WebRequest) -> Response:
     """GET /export/DATABASE: the state of the database at one moment."""
     session = request.session
     slot = await request.capacity.imports_exports.wait_and_acquire(session.principal, HTTP_WAIT_S)
-    thread, context = StatementThread(), contextvars.copy_context()
+    thread = StatementThread()
+    context = contextvars.copy_context()
     try:
         read_fd, write_fd = os.pipe()
     except OSError:

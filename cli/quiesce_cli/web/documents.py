@@ -93,7 +93,8 @@ async def create_document(request: WebRequest) -> Response:
 
 async def update_document(request: WebRequest) -> Response:
     """PUT or PATCH /document/DATABASE/RID: replace all fields. PATCH and `updateMode=partial` keep the others."""
-    rid, submitted = _parse_path_rid(request), await request.parse_body(SubmittedDocument)
+    rid = _parse_path_rid(request)
+    submitted = await request.parse_body(SubmittedDocument)
     submitted.set_time_zone(await _fetch_time_zone(request, submitted.document))
     expected_version = _get_expected_version(request, submitted.version)
     if expected_version is None and request.method == "PATCH":
@@ -120,7 +121,8 @@ def _check_same_class(submitted: SubmittedDocument, stored: RecordRow) -> None:
 
 async def delete_document(request: WebRequest) -> Response:
     """DELETE /document/DATABASE/RID: delete a record. The edges of a vertex are deleted too."""
-    rid, expected_version = _parse_path_rid(request), _get_expected_version(request, None)
+    rid = _parse_path_rid(request)
+    expected_version = _get_expected_version(request, None)
     schema = Schema(await request.session.client.raw.get_definition(request.session.database))
     while True:
         stored = await _read_record(request, rid, expected_version)
@@ -283,7 +285,8 @@ def _plan_record_operation(kind: str, submitted: SubmittedDocument) -> list[Scri
 
     def build_statement(database: DatabaseAccess) -> Statement:
         with database.open_view() as view:
-            schema, records = view.schema, list(view.get([rid]))
+            schema = view.schema
+            records = list(view.get([rid]))
         if not records:
             raise UnknownRecord(rid=rid, database=schema.name)
         stored = RecordRow.from_record(records[0], schema.time_zone)

@@ -218,7 +218,8 @@ def _job_to_calendar_run(
 
 
 def _snapshot_to_calendar_run(snapshot: SnapshotSummary, job: Job | None = None) -> CalendarRun:
-    at_ms, job_id = snapshot.log_position.time_ms, job.id if job is not None else ""
+    at_ms = snapshot.log_position.time_ms
+    job_id = job.id if job is not None else ""
     if snapshot.damage:
         # Its own time is unknown.
         at_ms = at_ms or (job.started_ms if job is not None else 0)
@@ -348,7 +349,8 @@ def build_impact_headline(job: Job | None) -> Headline:
         return Headline(Urgency.NOTE, ("No backup has ended yet.",))
     if job.state == JobState.JOB_STATE_RUNNING:
         return Headline(Urgency.NOTE, ("This backup is still running.",))
-    during, before = job.backup.clients.during, job.backup.clients.before
+    during = job.backup.clients.during
+    before = job.backup.clients.before
     calls = [
         f"{kind} took {format_duration(_get_p99_us(during, kind) / 1e6)}"
         + (f" instead of {format_duration(_get_p99_us(before, kind) / 1e6)}" if getattr(before, kind) else "")
@@ -379,5 +381,6 @@ def _get_p99_us(wait: ClientWait, kind: str) -> int:
 def build_database_headline(database: Database) -> Headline:
     """Return how much a database has."""
     records = sum(cluster.records for cluster in database.clusters)
-    classes, indexes = format_amount(len(database.classes), "classes"), format_amount(len(database.indexes), "indexes")
+    classes = format_amount(len(database.classes), "classes")
+    indexes = format_amount(len(database.indexes), "indexes")
     return Headline(Urgency.GOOD, (f"{format_amount(records, 'records')} in {classes}, with {indexes}.",))

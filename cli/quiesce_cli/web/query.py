@@ -98,7 +98,8 @@ class QueryService(query_pb2_grpc.QueryServicer):
         self, request: query_pb2.SelectRequest, context: Context
     ) -> AsyncGenerator[query_pb2.SelectResponse, None]:
         """Yield the rows of a SELECT in batches."""
-        deadline_s, max_bytes = _compute_deadline_s(), min(_BATCH_BYTES, get_max_response_bytes(request))
+        deadline_s = _compute_deadline_s()
+        max_bytes = min(_BATCH_BYTES, get_max_response_bytes(request))
 
         def compute_batches() -> Generator[query_pb2.SelectResponse]:
             values, named = _decode_parameters(request.parameters)
@@ -147,7 +148,8 @@ class QueryService(query_pb2_grpc.QueryServicer):
             NotAuthenticated: the call has no valid token.
             ServerOverloaded: there was no slot in time.
         """
-        authorization, caller = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, ""), CALLER.get()
+        authorization = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
+        caller = CALLER.get()
         has_token = isinstance(authorization, str) and authorization.startswith(BEARER)
         with self._use_client(str(authorization).removeprefix(BEARER) if has_token else "") as client:
             FORWARDED_HOST.set(get_peer_host(context))
@@ -169,7 +171,8 @@ def _run_command(
     ]
     with wrap_errors_after_change("The database was changed", has_changed=result.has_changed):
         response = query_pb2.CommandResponse(count=result.count, created=created, batches=result.batches)
-        size_bytes, limit = response.ByteSize(), get_max_response_bytes(request)
+        size_bytes = response.ByteSize()
+        limit = get_max_response_bytes(request)
         # Row by row, because the memory of messages is not Python's, and so does not count for the statement.
         for message in map(row_to_message, result.rows):
             if size_bytes > limit:
@@ -197,14 +200,16 @@ async def _enforce_deadline(deadline_s: float) -> AsyncGenerator[None, None]:
 
 def _batch_rows(rows: Iterator[SqlRow], max_bytes: int) -> Iterator[query_pb2.SelectResponse]:
     """Yield messages of at most `max_bytes` bytes, unless a single row is larger."""
-    batch, size_bytes = query_pb2.SelectResponse(), 0
+    batch = query_pb2.SelectResponse()
+    size_bytes = 0
     for row in rows:
         message = row_to_message(row)
         # Each row has a tag and a length of up to 5 bytes.
         row_bytes = message.ByteSize() + 6
         if batch.rows and size_bytes + row_bytes > max_bytes:
             yield batch
-            batch, size_bytes = query_pb2.SelectResponse(), 0
+            batch = query_pb2.SelectResponse()
+            size_bytes = 0
         batch.rows.append(message)
         size_bytes += row_bytes
     if batch.rows:

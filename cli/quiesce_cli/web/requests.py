@@ -284,12 +284,16 @@ _ERROR_MAPPINGS: list[tuple[tuple[ErrorKind, ...], HTTPStatus, str]] = [
 def build_error_response(error: QuiesceError | HttpError) -> Response:
     """Return an error in OrientDB's form: `{"errors": [{"code": ..., "reason": ..., "content": ...}]}`."""
     if isinstance(error, HttpError):
-        status, content, headers = error.status, error.content, error.headers
+        status = error.status
+        content = error.content
+        headers = error.headers
     else:
         status, name = next((status, name) for kinds, status, name in _ERROR_MAPPINGS if is_error(error, *kinds))
         if error.retryable:
-            status, name = HTTPStatus.SERVICE_UNAVAILABLE, f"{_CORE}.exception.ODatabaseException"
-        content, headers = f"{name}: {error.message()}", None
+            status = HTTPStatus.SERVICE_UNAVAILABLE
+            name = f"{_CORE}.exception.ODatabaseException"
+        content = f"{name}: {error.message()}"
+        headers = None
     reason = status.phrase if status is HTTPStatus.UNAUTHORIZED else status
     description = {"code": status, "reason": reason, "content": content}
     return Response(msgspec.json.format(encode_json({"errors": [description]})), status, headers, media_type=JSON)

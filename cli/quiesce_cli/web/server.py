@@ -248,7 +248,8 @@ class WebServer:
         return await self._serve_orientdb_request(exchange, endpoint, arguments)
 
     async def _serve_orientdb_request(self, exchange: Exchange, endpoint: str, arguments: list[str]) -> Response:
-        request, cookie = exchange.request, ""
+        request = exchange.request
+        cookie = ""
         route = request.method, endpoint
         if not arguments and (handler := LOG_IN_FORM_ROUTES.get(route)):
             session = await self._find_session_for_log_in_form(exchange)

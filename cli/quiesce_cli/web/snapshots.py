@@ -40,7 +40,8 @@ from quiesce_core.snapshot.manifest import LATEST
 _SEPARATOR = "@"
 _TARGET_PREFIX = "at:"
 # For each record that differs.
-_MAX_FIELDS, _MAX_VALUE_CHARACTERS = 20, 200
+_MAX_FIELDS = 20
+_MAX_VALUE_CHARACTERS = 200
 _OVERWRITE = ("--on-conflict", "overwrite")
 
 

@@ -80,7 +80,9 @@ def _parse_statement_request(request: WebRequest, body: bytes, default_limit: in
     parameters = mode = None
     if body.lstrip()[:1] == b"{":
         payload = decode_submitted_json(body, dict[str, Any])
-        text, parameters, mode = payload.get("command", ""), payload.get("parameters"), payload.get("mode")
+        text = payload.get("command", "")
+        parameters = payload.get("parameters")
+        mode = payload.get("mode")
         refuse_fetch_plan(str(payload.get("fetchPlan") or ""))
     elif body.strip():
         try:
@@ -230,7 +232,8 @@ class StatementExecution:
         return result
 
     def _execute_select(self, select: Select) -> Iterator[SqlRow]:
-        client, database = self._session.client, self._session.database
+        client = self._session.client
+        database = self._session.database
         selects_users = isinstance(select.target, ClassTarget) and to_lower_case(select.target.name) == "ouser"
         has_rows = False
         try:

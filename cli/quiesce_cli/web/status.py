@@ -242,7 +242,8 @@ class StatusPage:
 
     async def _show_database(self, request: WebRequest) -> dict[str, Any]:
         """Return the classes of a database, with their properties, indexes and numbers of records."""
-        name, session = request.get_path_argument(1), request.session
+        name = request.get_path_argument(1)
+        session = request.session
         path = SnapshotPath.parse(name)
         if path is None:
             return _database_to_json(await session.client.raw.get_definition(name), session.user)
@@ -279,7 +280,8 @@ class StatusPage:
         await request.read_body()
         if (path := SnapshotPath.parse(request.get_path_argument(1))) is None:
             raise InvalidRequest(detail="a comparison needs a snapshot")
-        opened, lineage = await self._open_snapshot(request, path), await self._fetch_lineage(request)
+        opened = await self._open_snapshot(request, path)
+        lineage = await self._fetch_lineage(request)
         return await compare_with_now(request, path, opened, lineage, request.get_path_argument(2))
 
     async def _open_snapshot(self, request: WebRequest, path: SnapshotPath) -> AsyncServedDatabase:
@@ -332,7 +334,8 @@ async def list_databases(request: WebRequest) -> dict[str, Any]:
 
 
 def _database_to_json(database: Database, user: str) -> dict[str, Any]:
-    description, schema = describe_database(database, user), Schema(database)
+    description = describe_database(database, user)
+    schema = Schema(database)
     kinds = {
         definition.name: "vertex"
         if schema.is_subclass(definition.name, "V")

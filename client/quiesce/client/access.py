@@ -64,7 +64,8 @@ class AsyncUsers:
         while True:
             # A busy node takes seconds to check a password, and counts an abandoned attempt as a failed one.
             now_s = time.monotonic()
-            address, timeout_s = addresses[0], max(attempts.start_attempt(now_s), attempts.check_remaining_s(now_s) / 2)
+            address = addresses[0]
+            timeout_s = max(attempts.start_attempt(now_s), attempts.check_remaining_s(now_s) / 2)
             try:
                 return models.Token.from_proto(await self._calls.connections.call(address, call, timeout_s))
             except QuiesceError as error:
@@ -164,7 +165,8 @@ class AsyncUsers:
         """
         values: dict[str, Any] = {"roles": roles and _to_roles(roles), "databases": databases, "locked": locked}
         changed = {field: value for field, value in values.items() if value is not None}
-        user, fields = arguments.build_message(User, **changed), FieldMask(paths=sorted(changed))
+        user = arguments.build_message(User, **changed)
+        fields = FieldMask(paths=sorted(changed))
         response = await self._calls.call_leader(rpc.Users.Update(name=name, user=user, fields=fields))
         return models.User.from_proto(response)
 
@@ -321,7 +323,9 @@ class AsyncAuditLog:
             >>> unreachable_ids
             []
         """
-        copies, unreachable_ids, failure = dict[int, list[AuditEntry]](), list[int](), None
+        copies = dict[int, list[AuditEntry]]()
+        unreachable_ids = list[int]()
+        failure = None
         for member in (await AsyncAdmin(self._calls).members()).members:
             try:
                 copies[member.node_id] = await self._read_verified_entries(member.address)
@@ -350,7 +354,8 @@ class AsyncAuditLog:
         self, chain: AuditChain.ValueType, since_ms: int, address: str = ""
     ) -> tuple[list[AuditEntry], AuditChainState]:
         """Return the end of a chain, and where the chain begins and ends. Without an address, any node may answer."""
-        pages, call = list[list[AuditEntry]](), rpc.Audit.List(chain=chain)
+        pages = list[list[AuditEntry]]()
+        call = rpc.Audit.List(chain=chain)
         state = None
         while True:
             if address:

@@ -56,8 +56,10 @@ class Batcher:
         if self._scheduled_flush is not None:
             self._scheduled_flush.cancel()
             self._scheduled_flush = None
-        self._flush_count, self._calls_in_flight = self._flush_count + 1, 0
-        callbacks, self._flush_callbacks = self._flush_callbacks, []
+        self._flush_count = self._flush_count + 1
+        self._calls_in_flight = 0
+        callbacks = self._flush_callbacks
+        self._flush_callbacks = []
         for on_flush in callbacks:
             on_flush()
 
@@ -128,7 +130,8 @@ class BatchedMethod:
         return await self._method(request, timeout=max(0.0, deadline_s - loop.time()), metadata=metadata)
 
     def _flush_pending(self, metadata: Metadata) -> None:
-        batch, self._pending = [pending for pending in self._pending if not pending.response.done()], []
+        batch = [pending for pending in self._pending if not pending.response.done()]
+        self._pending = []
         if len(batch) == 1:
             batch[0].response.set_result(None)
         elif batch:

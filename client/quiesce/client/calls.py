@@ -282,7 +282,8 @@ class CallDispatcher:
         if is_error(error, reasons.awaiting_restore):
             attempts.awaiting_restore |= {address}
             if attempts.awaiting_restore.issuperset(self.router.addresses):
-                error, can_retry = reasons.cluster_awaits_restore(), False
+                error = reasons.cluster_awaits_restore()
+                can_retry = False
         if address == self._batch_address:
             # Further reads must not follow those that wait for this node.
             self._batch_address = None
@@ -610,7 +611,8 @@ class Discovery:
                     await asyncio.sleep(min(MIN_PROBE_INTERVAL_S * 2**failures, MAX_PROBE_INTERVAL_S))
                     failures = min(failures + 1, 10)
                 else:
-                    request.drained_node_id, failures = members.drained_node_id, 0
+                    request.drained_node_id = members.drained_node_id
+                    failures = 0
         finally:
             self._drain_known.clear()
 
@@ -710,7 +712,8 @@ class Discovery:
         )
 
     async def _probe_blocked_nodes(self) -> None:
-        pause_s, previously_blocked = MIN_PROBE_INTERVAL_S, frozenset[str]()
+        pause_s = MIN_PROBE_INTERVAL_S
+        previously_blocked = frozenset[str]()
         while blocked := frozenset(self._router.list_blocked_nodes(time.monotonic())):
             pause_s = (
                 min(pause_s * 1.5, MAX_PROBE_INTERVAL_S) if blocked == previously_blocked else MIN_PROBE_INTERVAL_S

@@ -98,7 +98,8 @@ class ConnectionPool(ProcessLocal):
     ) -> None:
         self.cluster_id = cluster_id
         self.credentials = credentials
-        self.read_batcher, self._write_batcher = Batcher(), Batcher()
+        self.read_batcher = Batcher()
+        self._write_batcher = Batcher()
         self._connect_timeout_ms = connect_timeout_ms
         self._authorities = TrustedAuthorities(Path(credentials["ca"])) if credentials["ca"] else None
         self._trusted_certificates = b""
@@ -402,7 +403,8 @@ def split_addresses(addresses: str | Sequence[str]) -> list[str]:
         try:
             host, port = split_address(address)
         except ValueError:
-            host, port = "", 0
+            host = ""
+            port = 0
         if not port or "/" in host:
             raise arguments.build_argument_error("addresses", "host and port, such as 127.0.0.1:7101", address)
     return list(dict.fromkeys(stripped_addresses))

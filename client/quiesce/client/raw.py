@@ -325,7 +325,8 @@ class AsyncRawClient:
         """Wait until the new indexes of a database are built. Drop an index that cannot be built."""
         index_names = {change.create_index.name for change in changes if change.HasField("create_index")}
         stall_timeout_s = self.calls.timeout_s if timeout_s is None else timeout_s
-        last_count, last_progress_s = -1, time.monotonic()
+        last_count = -1
+        last_progress_s = time.monotonic()
         while building := [
             index for index in database.indexes if index.name in index_names and index.HasField("build")
         ]:
@@ -338,7 +339,8 @@ class AsyncRawClient:
                     raise reasons.build_error_from_reason(index.build.failure, dict(index.build.fields))
             progress_count = sum(index.build.records + index.build.entries for index in building)
             if progress_count != last_count:
-                last_count, last_progress_s = progress_count, time.monotonic()
+                last_count = progress_count
+                last_progress_s = time.monotonic()
             elif time.monotonic() - last_progress_s > stall_timeout_s:
                 detail = (
                     f"index `{building[0].name}` is still being built, and made no progress for {stall_timeout_s:g} s"

@@ -134,7 +134,8 @@ class Router:
                     self._removed_ids = removed
                     self._update_members(members, leader_id)
             case DrainReported() if event.log_index >= self._drain.log_index:
-                self._drain, self._drain_until = event, now_s + BLOCK_S
+                self._drain = event
+                self._drain_until = now_s + BLOCK_S
             case NodeResponded(address):
                 if peer := self._peers.get(address):
                     peer.failed_until = 0.0
@@ -147,7 +148,8 @@ class Router:
                 self._follow_leader_hint(address, leader)
             case NodeNotServing(address):
                 if peer := self._peers.get(address):
-                    peer.failed_until, peer.not_serving_until = 0.0, now_s + BLOCK_S
+                    peer.failed_until = 0.0
+                    peer.not_serving_until = now_s + BLOCK_S
 
     def forget_members(self) -> None:
         """Start again with the seeds, because the node ids and log indexes of one cluster mean nothing in another."""

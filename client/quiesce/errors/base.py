@@ -151,9 +151,13 @@ class QuiesceError(Exception):
         # The row or the class that has built this error.
         self.kind: ErrorKind = row or type(self)
         if row is not None:
-            self.name, self.reason, self.template = row.name, row.reason, row.template
-            self.status, self.exit_code = row.status, row.exit_code
-            self.scope, self.retryable = row.scope, row.retryable
+            self.name = row.name
+            self.reason = row.reason
+            self.template = row.template
+            self.status = row.status
+            self.exit_code = row.exit_code
+            self.scope = row.scope
+            self.retryable = row.retryable
         # A field whose value is None is unknown: it is absent, and the message says so.
         self.fields = {name: str(value) for name, value in fields.items() if value is not None}
         super().__init__(self.message())

@@ -20,9 +20,11 @@ END_OF_ENTRY = (1 << 32) - 1
 LINK_CHANGE_KIND = 256
 _MAX_INDEX = (1 << 64) - 1
 # 2**64 divided by the golden ratio, and the highest prime below 2**64.
-_ID_FACTOR, _ID_PRIME = 0x9E3779B97F4A7C15, (1 << 64) - 59
+_ID_FACTOR = 0x9E3779B97F4A7C15
+_ID_PRIME = (1 << 64) - 59
 # The low bits of a generated id count the hours since 1970.
-_ID_HOURS, _HOUR_MS = 1 << 20, 3_600_000
+_ID_HOURS = 1 << 20
+_HOUR_MS = 3_600_000
 _POSITION = re.compile(r"([0-9]{1,20})(?:\.([0-9]{1,10}))?")
 _LISTED_IDS = 5
 _STATEMENT_ID = re.compile(r"[0-9a-fA-F]{16}")

@@ -44,7 +44,8 @@ _decode_json = msgspec.json.Decoder().decode
 _decode_string = msgspec.json.Decoder(str).decode
 _NULL = b"null"
 # A test compares these with the bounds that the nodes check, in core/native/src/record.rs.
-_MAX_NUMBER_CHARACTERS, _MAX_EXPONENT_DIGITS = 4_000, 4
+_MAX_NUMBER_CHARACTERS = 4_000
+_MAX_EXPONENT_DIGITS = 4
 _DATETIME_TEXT = re.compile(r"(\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d)(?:[:.](\d{3}))?")
 RESERVED_KEYS = frozenset({"@type", "@version", "@fieldTypes", "@rid"})
 _LINK_TEXT = re.compile(rb'"#([0-9]+):([0-9]+)"')
@@ -115,7 +116,8 @@ def _decode_typed_document(fields: dict[str, msgspec.Raw]) -> Document:
     for name, raw in fields.items():
         if name in RESERVED_KEYS:
             continue
-        text, code = bytes(raw), codes.get(name, "")
+        text = bytes(raw)
+        code = codes.get(name, "")
         if name == "@class":
             # Older versions stored embedded documents whose class is not a string. No type code applies to it.
             if text[0] in b'"n':

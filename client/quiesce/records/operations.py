@@ -245,7 +245,8 @@ def update(
         >>> written.version
         2
     """
-    rid, document = arguments.check_record_id("rid", rid), arguments.check_record_content("document", document)
+    rid = arguments.check_record_id("rid", rid)
+    document = arguments.check_record_content("document", document)
     if not isinstance(document, bytes):
         arguments.refuse_update_operators(document)
     body = document if isinstance(document, bytes) else encode_document(remove_assigned_keys(document), where=rid)

@@ -71,7 +71,8 @@ def parse_time_ms(text: str) -> int:
     Raises:
         ValueError: the text is no time, or the clocks were changed at this local time.
     """
-    text, time_ms = text.strip(), -1
+    text = text.strip()
+    time_ms = -1
     if text.lower() == "now":
         time_ms = clock_ms()
     elif _UNIX_SECONDS.fullmatch(text):
@@ -109,7 +110,8 @@ def _parse_timestamp(text: str) -> datetime | None:
     except (ValueError, KeyError, OSError):
         return None
     if name:
-        offset, timestamp = timestamp.utcoffset(), timestamp.replace(tzinfo=zone)
+        offset = timestamp.utcoffset()
+        timestamp = timestamp.replace(tzinfo=zone)
         # In summer, `CET` is +02:00 as a zone and +01:00 as an abbreviation.
         if offset not in (None, timestamp.utcoffset()) or (name[1].isupper() and timestamp.dst()):
             return None

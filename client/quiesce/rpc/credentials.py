@@ -18,9 +18,12 @@ from quiesce.contexts import find_context_by_address
 from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import TrustedAuthorities, read_file
 
-CA_VARIABLE, TOKEN_VARIABLE, INSECURE_VARIABLE = "QUIESCE_CA", "QUIESCE_TOKEN", "QUIESCE_INSECURE"
+CA_VARIABLE = "QUIESCE_CA"
+TOKEN_VARIABLE = "QUIESCE_TOKEN"
+INSECURE_VARIABLE = "QUIESCE_INSECURE"
 # The metadata of a call with its token (RFC 6750).
-AUTHORIZATION, BEARER = "authorization", "Bearer "
+AUTHORIZATION = "authorization"
+BEARER = "Bearer "
 # The metadata with the address of the client for which a proxy calls. `quiesce web` sets the variable for each request.
 FORWARDED_FOR = "x-forwarded-for"
 FORWARDED_HOST: ContextVar[str] = ContextVar("forwarded host", default="")
@@ -57,7 +60,9 @@ def resolve_credentials(
         raise InvalidRequest(detail=f"`insecure` must be True or False, not {type(insecure).__name__}")
     if ca is None and not insecure:
         defaults = find_default_credentials(addresses)
-        ca, token, insecure = defaults["ca"], defaults["token"] if token is None else token, defaults["insecure"]
+        ca = defaults["ca"]
+        token = defaults["token"] if token is None else token
+        insecure = defaults["insecure"]
     elif ca and token is None:
         defaults = find_default_credentials(addresses)
         # The token that belongs to another authority is for another cluster, and must not go to this one.
@@ -88,7 +93,8 @@ def find_default_credentials(addresses: str, context_name: str = "") -> Credenti
     Raises:
         FileUnusable: the file with the contexts, or the certificate of the context, cannot be read.
     """
-    ca, token = os.environ.get(CA_VARIABLE, ""), os.environ.get(TOKEN_VARIABLE, "")
+    ca = os.environ.get(CA_VARIABLE, "")
+    token = os.environ.get(TOKEN_VARIABLE, "")
     named_context = None if ca else find_context_by_address(addresses, context_name)
     if named_context is None:
         return Credentials(ca=ca, token=token, insecure=is_insecure_by_default())

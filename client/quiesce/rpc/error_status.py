@@ -42,9 +42,11 @@ def _to_status_proto(error: QuiesceError) -> status_pb2.Status:
 def _truncate_error_fields(fields: Mapping[str, str]) -> dict[str, str]:
     """Shorten the fields so that they fit into the metadata of an answer. Shortened fields end in `…`."""
     encoded = {name: text.encode(errors="replace") for name, text in fields.items()}
-    remaining_bytes, truncated = _MAX_FIELD_BYTES, {}
+    remaining_bytes = _MAX_FIELD_BYTES
+    truncated = {}
     for index, name in enumerate(sorted(encoded, key=lambda name: len(encoded[name]))):
-        raw, budget_bytes = encoded[name], remaining_bytes // (len(encoded) - index)
+        raw = encoded[name]
+        budget_bytes = remaining_bytes // (len(encoded) - index)
         truncated[name] = (
             fields[name] if len(raw) <= budget_bytes else raw[: budget_bytes - 3].decode(errors="ignore") + "…"
         )

@@ -28,7 +28,8 @@ class TrustedAuthorities:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self._certificates, self._next_check_s = b"", 0.0
+        self._certificates = b""
+        self._next_check_s = 0.0
         self.load_certificates()
 
     def load_certificates(self) -> bytes:

@@ -129,7 +129,8 @@ class DatabaseAccess(Protocol):
 
 def _fetch_batches(fetch: Fetch, rids: Sequence[RID]) -> Iterator[list[RawRecord | None]]:
     """Yield the record of each id or None, in order. Each batch is one answer, whose size follows the records."""
-    start, count = 0, FETCH_IDS
+    start = 0
+    count = FETCH_IDS
     while batch := rids[start : start + count]:
         try:
             records = {record.rid: record for record in fetch(list(dict.fromkeys(batch)))}

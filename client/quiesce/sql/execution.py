@@ -71,7 +71,8 @@ def check_calls(statement: object) -> None:
     query_functions = (*AGGREGATE_NAMES, "expand") if any(isinstance(node, Select) for node in nodes) else ()
     for call in nodes:
         if isinstance(call, FunctionCall | MethodCall):
-            name, is_method = to_lower_case(call.name), isinstance(call, MethodCall)
+            name = to_lower_case(call.name)
+            is_method = isinstance(call, MethodCall)
             if name not in GRAPH_FUNCTIONS and (is_method or name not in query_functions):
                 get_builtin_function(call.name, len(call.arguments), is_method=is_method)
 

@@ -95,7 +95,8 @@ class PointView(DatabaseView):
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[RawRecord]]:
         """Yield the records of pages. `PointDatabase.read_pages` has the details."""
         pages = list(pages)
-        done, total = 0, sum(page.records for page in pages)
+        done = 0
+        total = sum(page.records for page in pages)
         for batch in self._database.read_pages(pages):
             done += len(batch)
             self._on_read(done, total)
@@ -170,7 +171,8 @@ class PointView(DatabaseView):
 
 def _limit_pages(pages: Iterable[PageSummary], limit: int) -> list[PageSummary]:
     """Return the first pages that have `limit` records together. 0: all pages."""
-    selected, count = [], 0
+    selected = []
+    count = 0
     for page in pages:
         if limit and count >= limit:
             break

@@ -16,7 +16,8 @@ from quiesce.v1.records_pb2 import Operation, Unlink
 # The errors of a write if another writer has changed or deleted one of its records.
 CONFLICTS = (StaleVersion, UnknownRecord)
 MAX_CONFLICT_RETRIES = 30
-_FIRST_BACKOFF_S, _MAX_BACKOFF_S = 0.004, 0.25
+_FIRST_BACKOFF_S = 0.004
+_MAX_BACKOFF_S = 0.25
 
 
 class RecordWrite(NamedTuple):

@@ -394,7 +394,8 @@ def _plan_create_index(statement: CreateIndex, schema: Schema) -> list[SchemaCha
         return []
     if statement.type not in _INDEX_TYPES:
         raise StatementNotSupported(what=f"An index of type {statement.type}", instead="")
-    class_name, fields = statement.class_name, statement.fields
+    class_name = statement.class_name
+    fields = statement.fields
     if class_name is None:
         # The name of the index gives the class and the field, as in CREATE INDEX City.name UNIQUE.
         class_name, dot, field_name = statement.name.rpartition(".")
@@ -440,7 +441,8 @@ def _set_custom_field(fields: object, value: str | None) -> None:
     match = _CUSTOM_FIELD.fullmatch(value or "")
     if match is None:
         raise UnfitValue(detail=f"CUSTOM takes name=value, not `{value}`")
-    name, text = match[1].strip(), match[2].strip()
+    name = match[1].strip()
+    text = match[2].strip()
     if text in ("", "null"):
         fields.pop(name, None)  # type: ignore[attr-defined]
     else:

@@ -197,11 +197,15 @@ class VariableStore:
     def store(self, name: str, variable: Variable) -> None:
         """Add or replace a variable. Raises StatementTooLarge."""
         old_rows, old_bytes = self._sizes.get(name, (0, 0))
-        new_rows, new_bytes = len(variable.rows or ()), variable.estimate_bytes()
-        row_count, size_bytes = self._row_count + new_rows - old_rows, self._size_bytes + new_bytes - old_bytes
+        new_rows = len(variable.rows or ())
+        new_bytes = variable.estimate_bytes()
+        row_count = self._row_count + new_rows - old_rows
+        size_bytes = self._size_bytes + new_bytes - old_bytes
         MemoryLimits().check(row_count, size_bytes)
-        self.by_name[name], self._sizes[name] = variable, (new_rows, new_bytes)
-        self._row_count, self._size_bytes = row_count, size_bytes
+        self.by_name[name] = variable
+        self._sizes[name] = (new_rows, new_bytes)
+        self._row_count = row_count
+        self._size_bytes = size_bytes
 
 
 @dataclass(slots=True)
@@ -247,7 +251,8 @@ class ScriptSession:
 
     def close(self) -> None:
         """Roll the open transaction back, if there is one."""
-        transaction, self._transaction = self._transaction, None
+        transaction = self._transaction
+        self._transaction = None
         if transaction is not None:
             transaction.staged.close()
 
@@ -388,7 +393,9 @@ class ScriptSession:
         # The caller has these rows already, so they change in place.
         for row, final in zip(transaction.created, staged.refresh_value(transaction.created), strict=True):
             if isinstance(row, RecordRow):
-                row.rid, row.version, row.document = final.rid, final.version, final.document
+                row.rid = final.rid
+                row.version = final.version
+                row.document = final.document
         created = [row for row in transaction.created if row.rid and not is_allocated_id(row.rid)]
         rows = staged.refresh_value(list(transaction.last_rows))
         return StatementResult(

@@ -528,7 +528,9 @@ ControlStatement: TypeAlias = Begin | Commit | Rollback | Let | Return
 
 
 # The variables that need no LET: the depth in TRAVERSE, the row of a query, and the query around a subquery.
-DEPTH, CURRENT, PARENT = "$depth", "$current", "$parent"
+DEPTH = "$depth"
+CURRENT = "$current"
+PARENT = "$parent"
 BUILTIN_VARIABLES = frozenset((DEPTH, CURRENT, PARENT))
 
 Node = TypeVar("Node")

@@ -99,7 +99,8 @@ def parse_time_pattern(text: str, pattern: str, zone: tzinfo) -> datetime:
     """
     error = UnfitValue(detail=f"`{text[:100]}` is not a time of the pattern `{pattern[:100]}`")
     numbers = {"y": 1970, "M": 1, "d": 1, "H": 0, "m": 0, "s": 0, "S": 0}
-    position, offset = 0, ""
+    position = 0
+    offset = ""
     for field, literal in _split_pattern(pattern):
         digits = f"[0-9]{{1,{max(2, len(field))}}}"
         regex = r"Z|[+-]\d\d:?\d\d" if field in _OFFSET_TOKENS else digits if field else re.escape(literal)

@@ -137,7 +137,8 @@ def bind_variables(node: SyntaxNode, variables: Mapping[str, Variable], parent: 
 
 def _separate_aliases(select: Select, variables: Mapping[str, Variable]) -> tuple[Select, Mapping[str, Variable]]:
     """Move each `LET $new = $known` from a query to the variables. So it keeps records that were deleted since."""
-    known, lets = dict(variables), []
+    known = dict(variables)
+    lets = []
     for let in select.lets:
         if isinstance(let.expression, Field) and let.expression.name in known and let.name not in known:
             known[let.name] = known[let.expression.name]
@@ -148,7 +149,8 @@ def _separate_aliases(select: Select, variables: Mapping[str, Variable]) -> tupl
 
 def replace_column(column: Projection, expression: Expression) -> Projection:
     """Return a column with another expression, and the same name."""
-    name, replaced = get_column_name(column), replace(column, expression=expression)
+    name = get_column_name(column)
+    replaced = replace(column, expression=expression)
     return replaced if get_column_name(replaced) == name else Projection(expression, name)
 
 

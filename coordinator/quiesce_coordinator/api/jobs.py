@@ -189,7 +189,8 @@ def redact_job(job: Job) -> Job:
 
 
 def _is_visible(job: Job) -> bool:
-    caller, request = CALLER.get(), job.recovery.request
+    caller = CALLER.get()
+    request = job.recovery.request
     if caller is None or job.kind != JOB_KIND_RECOVERY:
         return True
     return all(map(caller.can_use_database, (request.database, get_target_database(request))))

@@ -32,7 +32,8 @@ from quiesce_core.server.calls import Context
 
 def policy_to_message(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> policies_pb2.Policy:
     """Return the protocol message for a policy, as of `now_ms`."""
-    backups, drills = policy.backups, policy.drills
+    backups = policy.backups
+    drills = policy.drills
     verified_ms = drills.last_success_ms if drills else 0
     return policies_pb2.Policy(
         spec=policy.spec,
@@ -150,7 +151,8 @@ class PoliciesService(PoliciesServicer):
 
     async def _to_message_with_warnings(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
         """Return a policy with warnings about its settings."""
-        message, retention_ms = self._to_message(policy, results), estimate_retention_ms(policy.spec, self._clock())
+        message = self._to_message(policy, results)
+        retention_ms = estimate_retention_ms(policy.spec, self._clock())
         if policy.spec.assertions and not policy.spec.HasField("drill"):
             message.warnings.append(
                 "only restore drills check assertions, and this policy schedules none. Add --drill-every"
@@ -195,7 +197,8 @@ class PoliciesService(PoliciesServicer):
         context: Context,  # noqa: ARG002
     ) -> policies_pb2.ListPoliciesResponse:
         """List the policies by name, without their event logs."""
-        results, stored = await self._queue.load_results(), await self._policies.load_policies()
+        results = await self._queue.load_results()
+        stored = await self._policies.load_policies()
         policies = [self._to_message(replace(policy, events=()), results) for policy in stored]
         page_items, token = paginate(request, policies, lambda policy: policy.spec.name)
         return policies_pb2.ListPoliciesResponse(policies=page_items, next_page_token=token)
@@ -229,7 +232,8 @@ class PoliciesService(PoliciesServicer):
         entries = (
             [await self._policies.find_policy(request.name)] if request.name else await self._policies.list_policies()
         )
-        count, now_ms = min(request.count or 10, MAX_RUNS), self._clock()
+        count = min(request.count or 10, MAX_RUNS)
+        now_ms = self._clock()
         # Compute only the next run of each policy. A thousand runs of each of a thousand policies would take minutes.
         upcoming = [
             (
@@ -249,7 +253,8 @@ class PoliciesService(PoliciesServicer):
         return policies_pb2.ListNextRunsResponse(runs=runs)
 
     def _to_message(self, policy: BackupPolicy, results: UpkeepResults) -> policies_pb2.Policy:
-        message, caller = policy_to_message(policy, results, self._clock()), CALLER.get()
+        message = policy_to_message(policy, results, self._clock())
+        caller = CALLER.get()
         for assertion in message.spec.assertions:
             # A query may quote records.
             if caller is not None and not (RIGHT_READ in caller.rights and caller.can_use_database(assertion.database)):

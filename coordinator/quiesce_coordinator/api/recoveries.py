@@ -101,7 +101,8 @@ class RecoveriesService(recoveries_pb2_grpc.RecoveriesServicer):
 
 def build_audit_entry(job: Job) -> AuditEntry:
     """Return the entry for the end of a job. Its call has one, too, but may end earlier or die with its coordinator."""
-    recovery, request = job.recovery, job.recovery.request
+    recovery = job.recovery
+    request = job.recovery.request
     subject = {
         "job_id": job.id,
         "snapshot_id": request.snapshot_id,

@@ -70,7 +70,8 @@ _IDLE_S = 60.0
 # The result of a read that has outlasted its call waits this long for the repetition of the call.
 _SLOW_READ_KEPT_S = 10.0
 # The tag and the length of an item in a list, and the other fields of an answer.
-_ITEM_BYTES, _RESPONSE_BYTES = 5, 16
+_ITEM_BYTES = 5
+_RESPONSE_BYTES = 16
 # A small segment counts as this much, because it may need a request of its own.
 _MIN_ROW_BYTES = 8 << 10
 # The pages that one call of Get may read. The records of its answer are in memory before their size is known.
@@ -144,7 +145,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
     ) -> messages.ListReadableSnapshotsResponse:
         """List the snapshots of this cluster, with the databases that the caller may read."""
         repository = self._repositories.get(request.repository, Lane.READERS)
-        lineage, caller = await self._fetch_lineage(), CALLER.get()
+        lineage = await self._fetch_lineage()
+        caller = CALLER.get()
 
         def list_readable(repository: Repository) -> messages.ListReadableSnapshotsResponse:
             # A snapshot with a damaged manifest cannot be read. `Snapshots.List` reports it.
@@ -162,7 +164,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         self, request: messages.OpenSnapshotDatabaseRequest, context: Context
     ) -> messages.OpenSnapshotDatabaseResponse:
         """Find a snapshot, and return the definition of a database."""
-        repository, lineage = self._repositories.get(request.repository, Lane.READERS), await self._fetch_lineage()
+        repository = self._repositories.get(request.repository, Lane.READERS)
+        lineage = await self._fetch_lineage()
         require_snapshot_id(request.snapshot_id)
         find_point = partial(self._statements.find_point, repository, request, lineage)
         manifest, point = await self._run_for_caller(repository, find_point)
@@ -198,7 +201,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         """Return the next records of some pages."""
 
         def read_pages(opened: _OpenDatabase) -> messages.SnapshotRecordList:
-            rows, skip = opened.database.find_rows(map(_get_page, request.pages)), request.skip
+            rows = opened.database.find_rows(map(_get_page, request.pages))
+            skip = request.skip
             # A page can have gigabytes, so the segments of earlier answers are not read again.
             while (first_row := next(rows, None)) is not None and skip >= first_row.records:
                 skip -= first_row.records
@@ -259,10 +263,8 @@ class SnapshotRecordsService(SnapshotRecordsServicer):
         Raises:
             SnapshotDeleted: the snapshot does not exist after the read.
         """
-        repository, snapshot_id = (
-            self._repositories.get(request.repository, Lane.READERS),
-            require_snapshot_id(request.snapshot_id),
-        )
+        repository = self._repositories.get(request.repository, Lane.READERS)
+        snapshot_id = require_snapshot_id(request.snapshot_id)
         if snapshot_id == LATEST:
             raise InvalidRequest(detail="`latest` can change between two calls; use the snapshot id that Open returns")
         if not request.database:

@@ -111,8 +111,10 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
     async def Get(self, request: snapshots_pb2.GetSnapshotRequest, context: Context) -> snapshots_pb2.SnapshotDetails:
         """Return one snapshot, or the one from which a target is restored."""
-        repository, snapshot_id = self._repositories.get(request.repository), require_snapshot_id(request.snapshot_id)
-        cluster, at = request.source_cluster, request.at if request.HasField("at") else None
+        repository = self._repositories.get(request.repository)
+        snapshot_id = require_snapshot_id(request.snapshot_id)
+        cluster = request.source_cluster
+        at = request.at if request.HasField("at") else None
         details = await repository.run(
             lambda opened: read_snapshot_details(opened, snapshot_id, cluster, at, with_window=request.with_window)
         )
@@ -125,7 +127,9 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """Check every object of a snapshot."""
         repository = self._repositories.get(request.repository, Lane.JOBS)
         snapshot_id = require_snapshot_id(request.snapshot_id)
-        loop, feed, cancelled = asyncio.get_running_loop(), ProgressFeed[VerifyProgress](), asyncio.Event()
+        loop = asyncio.get_running_loop()
+        feed = ProgressFeed[VerifyProgress]()
+        cancelled = asyncio.Event()
         reported_at = 0.0
         latest_step = VerifyProgress()
 
@@ -283,7 +287,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         self, request: snapshots_pb2.ExplainSnapshotRequest, context: Context
     ) -> snapshots_pb2.SnapshotExplanation:
         """Explain why a snapshot is kept or will be removed."""
-        repository, now_ms = self._repositories.get(request.repository), self._clock()
+        repository = self._repositories.get(request.repository)
+        now_ms = self._clock()
         manifest = await repository.find_manifest(require_snapshot_id(request.snapshot_id))
         decision: retention_pb2.RetentionDecision | None = None
         if manifest.policy:
@@ -317,7 +322,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
 
         `force` needs the right `purge` only if the deletion would be refused without it.
         """
-        repository, now_ms = self._repositories.get(request.repository), self._clock()
+        repository = self._repositories.get(request.repository)
+        now_ms = self._clock()
         remove = partial(remove_for_operator, snapshot_id=require_snapshot_id(request.snapshot_id), now_ms=now_ms)
         try:
             existed = await repository.run(partial(remove, force=False))
@@ -346,7 +352,8 @@ class SnapshotsService(snapshots_pb2_grpc.SnapshotsServicer):
         """Protect a snapshot from removal."""
         if not request.reason or len(request.reason) > MAX_REASON_CHARACTERS:
             raise InvalidRequest(detail=f"a pin needs a reason of 1 to {MAX_REASON_CHARACTERS} characters")
-        now_ms, author = self._clock(), request.by or markers.describe_process()
+        now_ms = self._clock()
+        author = request.by or markers.describe_process()
         if (caller := CALLER.get()) is not None and RIGHT_COORDINATE not in caller.rights:
             # A user cannot pin in the name of another one.
             author = caller.name

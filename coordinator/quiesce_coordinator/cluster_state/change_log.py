@@ -67,7 +67,8 @@ async def has_diverged(
         return False
     if await fetch_log_end(client, cluster_id) < end.position:
         return True
-    archived, committed = hashlib.blake2b(), hashlib.blake2b()
+    archived = hashlib.blake2b()
+    committed = hashlib.blake2b()
     spans: list[ArchiveSpan] = await run(lambda: _hash_last_changes(archived, archive, end, after))
     checkpoints = {entry.log_time_ms for span in spans for entry in span.checkpoints if entry.index > after.log_index}
     for span in spans:

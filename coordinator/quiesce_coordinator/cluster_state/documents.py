@@ -125,7 +125,8 @@ class DocumentStore(Generic[Value]):
                     return entry
             raise
         if joint_update is not None:
-            other_entry.version, other_entry.value = written[1].version, other_value
+            other_entry.version = written[1].version
+            other_entry.value = other_value
         return StoredDocument(written[0].rid, written[0].version, value)
 
     async def update_jointly(
@@ -139,7 +140,8 @@ class DocumentStore(Generic[Value]):
         store, other_entry, other_value = joint_update
         operations = [self.build_update(entry, value), store.build_update(other_entry, other_value)]
         written = await self._client.database(SYSTEM).write(operations)
-        other_entry.version, other_entry.value = written[1].version, other_value
+        other_entry.version = written[1].version
+        other_entry.value = other_value
         return StoredDocument(entry.rid, written[0].version, value)
 
     def build_update(self, entry: StoredDocument[Value], value: Value) -> Operation:
@@ -168,10 +170,14 @@ class DocumentStore(Generic[Value]):
                 raise
             version = record.version
             if stored_value != value:
-                entry.version, entry.value, entry.unconfirmed_value = version, stored_value, None
+                entry.version = version
+                entry.value = stored_value
+                entry.unconfirmed_value = None
                 await self.compare_and_set(entry, value)
                 return
-        entry.version, entry.value, entry.unconfirmed_value = version, value, None
+        entry.version = version
+        entry.value = value
+        entry.unconfirmed_value = None
 
     async def put(self, entry: StoredDocument[Value] | None, value: Value) -> None:
         """Create a document if `entry` is None, or update it if it differs. Raises the errors of these two."""
@@ -191,7 +197,8 @@ class DocumentStore(Generic[Value]):
 
     async def load_all(self) -> list[StoredDocument[Value]]:
         """Return all documents, in no order. Documents that cannot be decoded are logged and left out."""
-        entries, unreadable = [], {}
+        entries = []
+        unreadable = {}
         for record in await self._read_records():
             try:
                 entries.append(StoredDocument(record.rid, record.version, self._decode_record(record)))

@@ -71,7 +71,8 @@ class JobStore(DocumentStore[Job]):
 
     def find_prune_horizon_ms(self, entries: Sequence[StoredDocument[Job]]) -> int:
         """Return the start time after which `prune` has removed no backup. `entries` must be sorted newest first."""
-        ended, limit = [entry.value for entry in entries if not is_running(entry.value)], MAX_ENDED_JOBS[self.kind]
+        ended = [entry.value for entry in entries if not is_running(entry.value)]
+        limit = MAX_ENDED_JOBS[self.kind]
         return ended[limit - 1].started_ms if len(ended) >= limit else 0
 
     async def prune(self, entries: Sequence[StoredDocument[Job]]) -> None:

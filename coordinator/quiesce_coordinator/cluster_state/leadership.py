@@ -64,7 +64,8 @@ class LeaseWatch:
         if lease.holder in ("", self._holder):
             return True
         if (lease.term, lease.beats) != self._last_renewal:
-            self._last_renewal, self._last_renewal_ms = (lease.term, lease.beats), now_ms
+            self._last_renewal = (lease.term, lease.beats)
+            self._last_renewal_ms = now_ms
         return now_ms - self._last_renewal_ms >= self._ttl_ms
 
 
@@ -176,7 +177,8 @@ class Leadership:
             self.check_is_leader()
             if self._entry is None:
                 await self._try_acquire()
-            entry, requested_ms = self._entry, self._clock_ms()
+            entry = self._entry
+            requested_ms = self._clock_ms()
             if entry is None:
                 raise self.build_not_leading_error()
             renewed_lease = replace(entry.value, beats=entry.value.beats + 1)
@@ -206,7 +208,8 @@ class Leadership:
         """Release the lease, so that another coordinator can lead at once. After `timeout_s`, leave it to expire."""
         with warn_on_error("the leadership is not released, so it must expire", QuiesceError, TimeoutError):
             async with asyncio.timeout(timeout_s), self._write_lock:
-                entry, was_leader = self._entry, self.is_leader
+                entry = self._entry
+                was_leader = self.is_leader
                 self._set_expiry(expires_ms=0)
                 if entry is not None and was_leader:
                     await self._store.compare_and_set(entry, replace(entry.value, holder=""))
@@ -247,7 +250,8 @@ class Leadership:
             self._become_leader(entry, requested_ms)
 
     async def _renew_lease(self) -> None:
-        entry, requested_ms = self._entry, self._clock_ms()
+        entry = self._entry
+        requested_ms = self._clock_ms()
         if entry is None:
             raise AssertionError("nothing to renew")
         await self._store.compare_and_set(entry, replace(entry.value, beats=entry.value.beats + 1))
@@ -256,7 +260,8 @@ class Leadership:
     def _become_leader(self, entry: StoredDocument[LeaderLease], requested_ms: int) -> None:
         if not self.is_leader:
             log.info("this coordinator is the leader", holder=self._holder, term=entry.value.term)
-        self._entry, self._leader = entry, entry.value
+        self._entry = entry
+        self._leader = entry.value
         self._set_expiry(expires_ms=requested_ms + self._ttl_ms)
 
     def _set_expiry(self, *, expires_ms: int) -> None:

@@ -101,7 +101,8 @@ class AlertTracker:
         peer_severities = {alert.condition.key: alert.condition.severity for alert in peer_alerts}
         due_alerts = []
         for condition in conditions:
-            sighting, alert = self._sightings[condition.key, condition.severity], self._firing.get(condition.key)
+            sighting = self._sightings[condition.key, condition.severity]
+            alert = self._firing.get(condition.key)
             is_covered = peer_severities.get(condition.key) in (condition.severity, Severity.ERROR)
             if alert is None and is_covered and condition.kind not in BLINDING_KINDS:
                 # The peer may see the end first. That must not start the alert here.

@@ -164,7 +164,8 @@ def _sample_backup(job: Job) -> Samples:
 
 
 def _sample_archive(status: ArchiveStatus) -> Samples:
-    labels, ranges = [status.policy, status.repository], [period for period in status.periods if not period.gap]
+    labels = [status.policy, status.repository]
+    ranges = [period for period in status.periods if not period.gap]
     yield "archive_lag_seconds", labels, status.lag_ms / 1000
     yield "archive_gaps", labels, len(status.periods) - len(ranges)
     if ranges:

@@ -156,7 +156,8 @@ class HealthMonitor(ConditionsServicer):
     async def _refresh_regularly(self) -> None:
         while True:
             self._wake_event.clear()
-            refresh_ended, self._next_refresh_ended = self._next_refresh_ended, asyncio.Event()
+            refresh_ended = self._next_refresh_ended
+            self._next_refresh_ended = asyncio.Event()
             self._set_state(await self._read_state())
             refresh_ended.set()
             await asyncio.sleep(_MIN_PAUSE_S)
@@ -195,7 +196,8 @@ class HealthMonitor(ConditionsServicer):
 
     async def _read_state(self) -> HealthState:
         """Return the new state. A fact that cannot be read keeps its last value."""
-        began_ms, readers = clock_ms(), self._readers
+        began_ms = clock_ms()
+        readers = self._readers
         if time.monotonic() >= self._next_full_refresh_s:
             self._next_full_refresh_s = time.monotonic() + FULL_REFRESH_INTERVAL_S
             readers = readers | self._costly_readers
@@ -273,7 +275,8 @@ class HealthMonitor(ConditionsServicer):
             conditions.append(replace(condition, since_ms=earlier.since_ms if earlier else state.now_ms))
         for kind, subject in previous:
             log.info("condition ends", kind=kind, subject=subject)
-        self.state, self.conditions = state, conditions
+        self.state = state
+        self.conditions = conditions
         self.refreshed.set()
 
 

@@ -40,7 +40,8 @@ from quiesce_coordinator.upkeep.results import UpkeepResults, WorkKey, WorkKind
 from quiesce_core.repository.maintenance.recovery_kit import format_write_command
 from quiesce_core.server.expiry import EXPIRY_WARNING_MS
 
-_ERROR, _WARNING = Severity.ERROR, Severity.WARNING
+_ERROR = Severity.ERROR
+_WARNING = Severity.WARNING
 _HOUR_MS = 3_600_000
 # The webhook must know of a late backup within one interval of its policy, or within this time.
 _MAX_BACKUP_DELAY_MS = 6 * _HOUR_MS
@@ -49,7 +50,8 @@ _DELIVERY_MARGIN_MS = 120_000
 _MAX_COPY_DELAY_MS = 12 * _HOUR_MS
 _MAX_DRILL_DELAY_MS = DAY_MS
 # A takeover by another coordinator takes less time. An idle archiver reports every five seconds.
-_ARCHIVE_DELAY_WARNING_MS, _ARCHIVE_DELAY_ERROR_MS = 30_000, 120_000
+_ARCHIVE_DELAY_WARNING_MS = 30_000
+_ARCHIVE_DELAY_ERROR_MS = 120_000
 _MAX_CHANGE_TIME_LEAD_MS = 10_000
 # Without a schedule, monthly restore drills are recent enough.
 _MAX_DRILL_AGE_MS = 35 * DAY_MS
@@ -99,9 +101,11 @@ def _check_cluster(state: HealthState) -> Iterator[Condition]:
             summary = f"No node answers {observer}."
             remedy = "Start the nodes. If they run, check their addresses, their ports and the certificates."
         elif state.observer:
-            summary, remedy = f"The nodes refuse {observer}.", "Renew its certificate: docs/guide/security.md"
+            summary = f"The nodes refuse {observer}."
+            remedy = "Renew its certificate: docs/guide/security.md"
         else:
-            summary, remedy = f"The nodes refuse {observer}.", "Log in with `quiesce users login`."
+            summary = f"The nodes refuse {observer}."
+            remedy = "Log in with `quiesce users login`."
         yield Condition(Kind.CLUSTER_UNREACHABLE, "", _ERROR, summary, remedy, detail=_get_error_detail(error))
     elif not state.has_leader:
         yield Condition(
@@ -200,7 +204,8 @@ def _build_unfinished_restore_condition(state: HealthState, node: int) -> Condit
 def _check_serving(status: NodeStatus) -> Iterator[Condition]:
     if status.serving == SERVING_STATE_SERVING:
         return
-    node, lease = status.node_id, status.lease
+    node = status.node_id
+    lease = status.lease
     if lease.node_id == node and not lease.keep_serving:
         if not lease.soft or status.log_time_ms - lease.acquired_ms > _MAX_BACKUP_DRAIN_MS:
             yield Condition(
@@ -454,7 +459,9 @@ def compute_backup_deadline_ms(schedule: Schedule, since_ms: int) -> int:
 
 
 def _check_backups(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
-    name, backups, schedule = policy.spec.name, policy.backups, policy.get_schedule(RunKind.BACKUP)
+    name = policy.spec.name
+    backups = policy.backups
+    schedule = policy.get_schedule(RunKind.BACKUP)
     failures = backups.table.failures
     # Only a snapshot ends this condition, not a pause or a new schedule. A restored policy has neither of these times.
     since_ms = backups.last_success_ms or backups.since_ms
@@ -492,11 +499,15 @@ def _check_paused_policies(state: HealthState) -> Iterator[Condition]:
     for policy in state.policies or ():
         if not policy.paused:
             continue
-        name, effect = policy.spec.name, ", so no changes are archived" if policy.spec.continuous_ms else ""
-        severity, summary, remedy = _WARNING, f"Policy {name} is paused{effect}.", "Resume it, or delete it."
+        name = policy.spec.name
+        effect = ", so no changes are archived" if policy.spec.continuous_ms else ""
+        severity = _WARNING
+        summary = f"Policy {name} is paused{effect}."
+        remedy = "Resume it, or delete it."
         # No operator has chosen this pause, and `snapshot-too-old` never follows it.
         if policy.is_paused_since_restore and not state.staging:
-            severity, summary = _ERROR, f"Policy {name} is paused since the restore, so it makes no backups."
+            severity = _ERROR
+            summary = f"Policy {name} is paused since the restore, so it makes no backups."
             remedy = "If this cluster replaces the old one, resume the policy. Otherwise delete the policy."
         yield Condition(Kind.POLICY_PAUSED, name, severity, summary, remedy, f"quiesce policies update {name} --resume")
 
@@ -516,10 +527,12 @@ def _check_database_coverage(state: HealthState) -> Iterator[Condition]:
 
 
 def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Condition]:
-    name, archive = policy.spec.name, state.archive
+    name = policy.spec.name
+    archive = state.archive
     if archive is None or policy.paused or state.diverged_archive:
         return
-    delay_ms, error = archive.compute_delay_ms(state.now_ms), state.upkeep.get_worst(WorkKey(WorkKind.ARCHIVE)).error
+    delay_ms = archive.compute_delay_ms(state.now_ms)
+    error = state.upkeep.get_worst(WorkKey(WorkKind.ARCHIVE)).error
     if error or delay_ms > _ARCHIVE_DELAY_WARNING_MS:
         since = format_time(state.now_ms - delay_ms)
         remedy = "Check that a coordinator leads, and that the repository keeps up with the writes."
@@ -533,9 +546,11 @@ def _check_archive(policy: BackupPolicy, state: HealthState) -> Iterator[Conditi
 
 
 def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> Iterator[Condition]:
-    name, schedule = policy.spec.name, policy.get_schedule(RunKind.BACKUP)
+    name = policy.spec.name
+    schedule = policy.get_schedule(RunKind.BACKUP)
     for repository in policy.spec.copy_to:
-        copies, result = policy.get_copy_state(repository), results.get_copy_result(policy, repository)
+        copies = policy.get_copy_state(repository)
+        result = results.get_copy_result(policy, repository)
         # Later backups must not move the time since which the repository is behind.
         next_due_ms = schedule.find_next_ms(copies.last_success_ms or policy.backups.since_ms)
         behind_ms = now_ms - min(policy.backups.last_success_ms, next_due_ms)
@@ -553,7 +568,8 @@ def _check_copies(policy: BackupPolicy, results: UpkeepResults, now_ms: int) -> 
 
 
 def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
-    name, drills = policy.spec.name, policy.drills
+    name = policy.spec.name
+    drills = policy.drills
     command = f"quiesce drill --policy {name}"
     verified_ms = drills.last_success_ms if drills else 0
     if drills is not None and drills.table.failures:
@@ -567,7 +583,8 @@ def _check_drills(policy: BackupPolicy, now_ms: int) -> Iterator[Condition]:
         )  # fmt: skip
         return
     if policy.spec.HasField("drill"):
-        is_overdue, remedy = policy.compute_overdue_ms(RunKind.DRILL, now_ms) > _MAX_DRILL_DELAY_MS, "Run one now."
+        is_overdue = policy.compute_overdue_ms(RunKind.DRILL, now_ms) > _MAX_DRILL_DELAY_MS
+        remedy = "Run one now."
     else:
         is_overdue = verified_ms < now_ms - _MAX_DRILL_AGE_MS
         remedy = f"Run one now. To schedule them: `quiesce policies update {name} --drill-every 7d`"
@@ -656,7 +673,8 @@ def _check_recovery_kit(state: HealthState) -> Iterator[Condition]:
         return
     # A repository of another cluster has the receipt of that cluster's kit, too.
     latest_receipt = max(receipts, key=lambda receipt: (receipt.has_authority, receipt.written_ms), default=None)
-    file, remedy = latest_receipt.file if latest_receipt else "", "Write the kit again."
+    file = latest_receipt.file if latest_receipt else ""
+    remedy = "Write the kit again."
     for status in statuses:
         name = status.name
         command = format_write_command(file, [f"{name}={status.address}"])

@@ -150,7 +150,8 @@ def build_archive_status(state: HealthState) -> ArchiveStatus | None:
     statuses: list[ArchiveStatus] = []
     for name in policy.repositories:
         status = ArchiveStatus.FromString(state.windows[name].status if name in state.windows else b"")
-        status.policy, status.repository = policy.spec.name, name
+        status.policy = policy.spec.name
+        status.repository = name
         is_complete = last_change is not None and last_change <= ChangePosition.from_message(status.archived)
         if state.archive is not None and (state.diverged_archive or not is_complete):
             status.lag_ms = max(state.archive.compute_delay_ms(state.now_ms), 1)

@@ -36,7 +36,8 @@ FOLLOWER_DELAY_MS = 15_000
 # If a log has not been written for this time, its coordinator has ended.
 ORPHANED_AFTER_MS = 30_000
 # The pause after a failed request. It doubles each time, up to the maximum.
-_PAUSE_MS, _MAX_PAUSE_MS = 5_000, 60_000
+_PAUSE_MS = 5_000
+_MAX_PAUSE_MS = 60_000
 # Alerts in one request. The others follow with the next check.
 _MAX_ALERTS = 50
 

@@ -12,7 +12,8 @@ from quiesce_coordinator.health.state import HealthState, build_archive_status
 from quiesce_coordinator.policies.policies import BackupPolicy, find_continuous_policy
 from quiesce_coordinator.upkeep.results import WorkKey, WorkKind
 
-_ERROR, _WARNING = Severity.ERROR, Severity.WARNING
+_ERROR = Severity.ERROR
+_WARNING = Severity.WARNING
 # Change files are copied every ten seconds.
 _MAX_COPY_LAG_MS = 300_000
 # Splitting a cluster takes planning, so the warning comes early.
@@ -42,13 +43,15 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
             f"The archive in {location} has changes that the cluster lacks",
         )  # fmt: skip
         return
-    policy, first = find_continuous_policy(state.policies or ()), build_archive_status(state)
+    policy = find_continuous_policy(state.policies or ())
+    first = build_archive_status(state)
     if policy is None or first is None:
         return
     name = policy.spec.name
     yield from _check_window(policy, first.repository, name, state)
     for repository, copy in zip(policy.spec.copy_to, first.copies, strict=True):
-        subject, copies = f"{name}/{copy.repository}", state.upkeep.get_copy_result(policy, repository)
+        subject = f"{name}/{copy.repository}"
+        copies = state.upkeep.get_copy_result(policy, repository)
         yield from _check_window(policy, copy.repository, subject, state)
         # A copy that fails, or that lacks a snapshot, has its own rule.
         has_own_condition = copies.failures or copies.is_waiting or policy.is_copy_behind(repository)
@@ -61,16 +64,21 @@ def check_windows(state: HealthState) -> Iterator[Condition]:
 
 
 def _check_window(policy: BackupPolicy, repository: str, subject: str, state: HealthState) -> Iterator[Condition]:
-    window, place = state.windows.get(repository), f"policy {policy.spec.name} in repository {repository}"
+    window = state.windows.get(repository)
+    place = f"policy {policy.spec.name} in repository {repository}"
     if window is not None and (lost := window.gap or window.loss) is not None:
         times = f"from {format_time(lost.start_ms)} to {format_time(lost.end_ms)}"
-        kind, summary = Kind.WINDOW_SHORT, f"The recovery window of {place} lacks the times {times}."
+        kind = Kind.WINDOW_SHORT
+        summary = f"The recovery window of {place} lacks the times {times}."
         if window.gap:
-            kind, summary = Kind.ARCHIVE_GAP, f"The archive of {place} has a gap {times}."
-        severity, command = _WARNING, _format_accept_command(repository)
+            kind = Kind.ARCHIVE_GAP
+            summary = f"The archive of {place} has a gap {times}."
+        severity = _WARNING
+        command = _format_accept_command(repository)
         remedy = "Correct the cause. Repair lost objects, or accept the loss: docs/runbooks/repository-damaged.md"
         if window.needs_snapshot:
-            severity, command = _ERROR, format_run_command(policy)
+            severity = _ERROR
+            command = format_run_command(policy)
             remedy = "Later changes cannot be restored without a new snapshot. Its backup starts by itself."
         source = policy.repositories[0]
         source_window = state.windows.get(source)

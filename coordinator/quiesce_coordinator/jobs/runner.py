@@ -72,7 +72,9 @@ class JobRunner:
         self._store = store
         self._loop = asyncio.get_running_loop()
         self.cancellation: asyncio.Future[str] = self._loop.create_future()
-        self._saved, self._write_now, self._written = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._saved = asyncio.Event()
+        self._write_now = asyncio.Event()
+        self._written = asyncio.Event()
         self._progress_s = self._waiting_s = self._awake_s = self._loop.time()
         self._suspension_end_s = -math.inf
         self._step_tasks: set[asyncio.Task[Any]] = set()
@@ -288,7 +290,8 @@ class JobRunner:
 
     def _read_clock_s(self) -> float:
         now_s = self._loop.time()
-        pause_s, self._awake_s = now_s - self._awake_s, now_s
+        pause_s = now_s - self._awake_s
+        self._awake_s = now_s
         if pause_s >= 2 * _TICK_S:
             self._suspension_end_s = now_s
             self._progress_s = min(now_s, self._progress_s + pause_s)

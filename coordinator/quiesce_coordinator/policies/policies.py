@@ -190,8 +190,10 @@ class BackupPolicy:
 
         Times before the change do not count as missed under the new schedule.
         """
-        backups, drills = self.backups, self.drills
-        old, new = self.spec.schedule, spec.schedule
+        backups = self.backups
+        drills = self.drills
+        old = self.spec.schedule
+        new = spec.schedule
         is_rescheduled = (new.cron, new.zone, new.every_ms) != (old.cron, old.zone, old.every_ms)
         # The schedule of a restored policy starts only with `resume`.
         if is_rescheduled and not self.is_paused_since_restore:

@@ -110,7 +110,8 @@ def plan_retention(
 
 def _decide_snapshot(snapshot: RetentionCandidate, reasons: list[str], now_ms: int) -> RetentionDecision:
     """Return the decision for a snapshot. One that has no reasons to stay still waits for its copies."""
-    keep, targets = bool(reasons), ", ".join(snapshot.pending_copies)
+    keep = bool(reasons)
+    targets = ", ".join(snapshot.pending_copies)
     if not keep:
         keep = bool(targets) and now_ms - snapshot.at_ms < COPY_WAIT_DAYS * DAY_MS
         if keep:
@@ -144,14 +145,16 @@ def _match_rules(
     newest_first: Sequence[RetentionCandidate], spec: PolicySpec, now_ms: int
 ) -> Iterator[tuple[RetentionCandidate, str]]:
     """Yield a snapshot and the name of a rule for each rule that keeps the snapshot."""
-    rules, zone = spec.retention, ZoneInfo(spec.schedule.zone)
+    rules = spec.retention
+    zone = ZoneInfo(spec.schedule.zone)
     for number, snapshot in enumerate(newest_first[: rules.keep_last], 1):
         yield snapshot, f"last {number} of {rules.keep_last}"
     for snapshot in newest_first:
         if rules.within_ms and snapshot.at_ms > now_ms - rules.within_ms:
             yield snapshot, "younger than --keep-within"
     for name, _, get_period in PERIOD_RULES:
-        count, counted_periods = getattr(rules, name), set[object]()
+        count = getattr(rules, name)
+        counted_periods = set[object]()
         for snapshot in newest_first:
             period = get_period(datetime.fromtimestamp(snapshot.at_ms / 1000, zone))
             if period in counted_periods:

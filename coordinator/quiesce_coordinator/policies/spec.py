@@ -133,7 +133,8 @@ def apply_spec_update(spec: PolicySpec, request: policies_pb2.UpdatePolicyReques
     Raises:
         InvalidRequest: a path does not exist or cannot be changed, or a value is invalid.
     """
-    message, new_spec = copy.deepcopy(spec), copy.deepcopy(request.spec)
+    message = copy.deepcopy(spec)
+    new_spec = copy.deepcopy(request.spec)
     paths = request.fields.paths
     if not paths or "name" in paths or not request.fields.IsValidForDescriptor(new_spec.DESCRIPTOR):
         raise InvalidRequest(detail=f"`{', '.join(paths)}` cannot be changed in a policy")

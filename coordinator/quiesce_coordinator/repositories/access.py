@@ -304,7 +304,8 @@ class RepositoryHandle:
             RepositoryUnusable: a repository is missing or has changed, or this one is less protected than the source.
         """
         await self._known.load()
-        source_protection, expected = await source.read_protection(), self.expected_protection
+        source_protection = await source.read_protection()
+        expected = self.expected_protection
         lock_days = 0 if self._known.is_accepted(self.location) else source_protection.lock_days
         create = is_first_copy and not expected.id
         remedy = f"let an administrator run `quiesce repository accept {shlex.quote(self.location)}`"
@@ -339,11 +340,13 @@ class RepositoryHandle:
 
         def open_and_check() -> tuple[Protection, bool]:
             try:
-                repository, created = self._open(expected), False
+                repository = self._open(expected)
+                created = False
             except RepositoryMissing:
                 if not create or (expected.id and expected.encrypted):
                     raise self._build_lost_error(expected) from None
-                repository, created = self._open(expected._replace(id=""), create=True), True
+                repository = self._open(expected._replace(id=""), create=True)
+                created = True
             repository.objects.check_writable()
             return repository.protection, created
 
@@ -596,7 +599,9 @@ class RepositoryHandle:
         Raises:
             UnknownSnapshot, SnapshotBeingRemoved: it cannot be protected.
         """
-        pin, lock, released = contextlib.ExitStack(), threading.Lock(), threading.Event()
+        pin = contextlib.ExitStack()
+        lock = threading.Lock()
+        released = threading.Event()
 
         def acquire_pin(repository: Repository) -> None:
             with lock:

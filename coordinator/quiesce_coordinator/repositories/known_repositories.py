@@ -119,7 +119,8 @@ class KnownRepositories:
 
     async def _write_entry(self, location: str, actual: Protection, *, replace: bool, accept: bool) -> None:
         await self._load_entries()
-        entry, names = self._entries.get(location), self._find_names(location)
+        entry = self._entries.get(location)
+        names = self._find_names(location)
         repository = KnownRepository(location, *actual, names, accepted=accept or self.is_accepted(location))
         if entry is None:
             await self._store.ensure_class()

@@ -98,7 +98,8 @@ class OwnLog:
             return True
         # A log that was set back soon passes the index again. But a job enters the log before its checkpoint does.
         impact = manifest.impact or {}
-        job_id, started_ms = impact.get("job_id"), impact.get("started_ms")
+        job_id = impact.get("job_id")
+        started_ms = impact.get("started_ms")
         is_recent = isinstance(started_ms, int) and started_ms > self.jobs_since_ms
         return is_recent and isinstance(job_id, str) and job_id not in self.job_ids
 
@@ -180,7 +181,8 @@ class LineageChecker:
 
     async def check_archive(self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None) -> str:
         """Return the present timeline. Raise ArchiveDiverged if its archive has other changes than the cluster."""
-        timeline_id, run = await self.fetch_timeline_id(), repository.run_blocking
+        timeline_id = await self.fetch_timeline_id()
+        run = repository.run_blocking
         archive = await repository.run(lambda opened: Archive(opened, timeline_id), on_progress=on_progress)
         # An archive that cannot be read must not stop the backups, which are then the only protection.
         with contextlib.suppress(DamagedObject):
@@ -236,7 +238,8 @@ class LineageChecker:
         with contextlib.suppress(ArchiveDiverged):
             await self.check_archive(repository)
         lineage, conflicts = await self._find_repository_conflicts(repository)
-        window, known = await repository.run(compute_window), await self.load_decisions()
+        window = await repository.run(compute_window)
+        known = await self.load_decisions()
         conflicts += await repository.run_blocking(lambda: known.list_strangers(window, lineage))
         unrelated = {manifest.cluster_id for manifest in conflicts} - {lineage.cluster_id}
         abandoned = {manifest.snapshot_id for manifest in conflicts if manifest.cluster_id == lineage.cluster_id}
@@ -276,7 +279,8 @@ class LineageChecker:
         """
         if not selector:
             raise InvalidRequest(detail="the id of the other cluster is missing; `quiesce snapshots` shows the ids")
-        manifests, lineage = await _read_manifests(repository), await self.fetch_lineage()
+        manifests = await _read_manifests(repository)
+        lineage = await self.fetch_lineage()
         others = [
             manifest
             for manifest in select_cluster_snapshots(manifests, selector)
@@ -294,7 +298,8 @@ class LineageChecker:
 
     async def adopt_snapshots(self, manifests: Sequence[Manifest]) -> None:
         """Let retention apply to these snapshots of one other cluster, but not to those that it makes later."""
-        cluster_id, index = manifests[0].cluster_id, max(manifest.log_position.index for manifest in manifests)
+        cluster_id = manifests[0].cluster_id
+        index = max(manifest.log_position.index for manifest in manifests)
 
         def add_handover(decisions: LineageDecisions) -> LineageDecisions:
             last_index = max(index, decisions.handed_over.get(cluster_id, 0))
@@ -308,7 +313,8 @@ class LineageChecker:
 
     async def build_manifest_fields(self) -> dict[str, object]:
         """Return the fields of a new manifest that say to which lineage it belongs."""
-        lineage, decisions = await self.fetch_lineage(), await self.load_decisions()
+        lineage = await self.fetch_lineage()
+        decisions = await self.load_decisions()
         return {
             "cluster_name": lineage.name,
             "timeline": self._get_usable_timeline_id(decisions),
@@ -326,7 +332,8 @@ class LineageChecker:
         self, repository: RepositoryHandle, on_progress: Callable[[], None] = lambda: None
     ) -> tuple[Lineage, list[Manifest]]:
         # Read the repository first. Then the log that is read next has the jobs and positions of all own snapshots.
-        manifests, lineage = await _read_manifests(repository, on_progress), await self.fetch_lineage()
+        manifests = await _read_manifests(repository, on_progress)
+        lineage = await self.fetch_lineage()
         decisions = await self._update_decisions(lambda stored: inherit_decisions(stored, manifests, lineage))
         own_manifests = [manifest for manifest in manifests if manifest.cluster_id == lineage.cluster_id]
         return lineage, find_conflicts(manifests, lineage, await self._read_own_log(own_manifests), decisions)

@@ -63,7 +63,8 @@ class StatementSearch:
         self, repository: RepositoryHandle, request: RecoverRequest | OpenSnapshotDatabaseRequest, lineage: Lineage
     ) -> tuple[Manifest, ResolvedTarget | None]:
         """Return what `targets.find_point` does, also for a target that the archive has not reached yet."""
-        snapshot_id, target = request.snapshot_id or LATEST, request.at
+        snapshot_id = request.snapshot_id or LATEST
+        target = request.at
         if not request.HasField("at"):
             return await repository.find_manifest(snapshot_id, request.source_cluster, lineage), None
 
@@ -100,7 +101,8 @@ class StatementSearch:
         replication = await self._client.admin.get_replication()
         if replication.role == CLUSTER_ROLE_STANDBY:
             raise build_read_only_error(replication)
-        warnings, timeline_id = [], await self._lineage_checker.fetch_timeline_id()
+        warnings = []
+        timeline_id = await self._lineage_checker.fetch_timeline_id()
         try:
             if not await self._is_paused_since_promotion(await self._fetch_change_log()):
                 await self._wait_for_archive(repository, timeline_id, request.until_ms)
@@ -191,7 +193,8 @@ class StatementSearch:
     ) -> ChangeLogStatus:
         """Wait until the archive has the cluster's last change, or is past `until_ms`. Return the change log."""
         wait_s = ARCHIVE_WAIT_S + extra_s
-        change_log, deadline_s = await self._fetch_change_log(), time.monotonic() + wait_s
+        change_log = await self._fetch_change_log()
+        deadline_s = time.monotonic() + wait_s
         last = ChangePosition.from_message(change_log.last)
         # Just after the policy of a promoted standby is resumed, its archiver has not written the first file yet.
         is_starting = (
@@ -226,7 +229,8 @@ class StatementSearch:
     ) -> Result:
         """Run a search in a thread. It stops at its next file after the deadline, or after the caller has gone."""
         takeovers = (await self._lineage_checker.fetch_lineage()).list_takeovers()
-        deadline_s, is_abandoned = time.monotonic() + timeout_s, threading.Event()
+        deadline_s = time.monotonic() + timeout_s
+        is_abandoned = threading.Event()
 
         def check_deadline() -> None:
             if is_abandoned.is_set() or time.monotonic() > deadline_s:

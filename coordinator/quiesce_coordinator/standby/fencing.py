@@ -50,7 +50,8 @@ def sign_marker(primary_id: str, successor_id: str, takeover: Takeover | None = 
     """Return the marker of a promotion, signed with the certificate of this process if it has one."""
     if (certificate := get_process_certificate()) is None:
         return PromotionMarker(successor_id, takeover=takeover)
-    statement, directory = _format_statement(primary_id, successor_id), certificate.directory
+    statement = _format_statement(primary_id, successor_id)
+    directory = certificate.directory
     return PromotionMarker(successor_id, sign_statement(directory / CERTIFICATE, directory / KEY, statement), takeover)
 
 
@@ -103,7 +104,8 @@ class Fencing:
             yield WorkItem(key, partial(self.announce_promotion, name), retry=_ANNOUNCE_RETRY)
         policy = find_continuous_policy(policies)
         for name in policy.repositories if policy and not policy.is_paused_since_restore else ():
-            key, run = WorkKey(WorkKind.FENCE, name), partial(self.look_for_promotion, name)
+            key = WorkKey(WorkKind.FENCE, name)
+            run = partial(self.look_for_promotion, name)
             yield WorkItem(key, run, period_ms=_LOOK_INTERVAL_MS, retry=_LOOK_RETRY, roles=ARCHIVING_ROLES)
 
     async def announce_promotion(self, name: str) -> None:
@@ -162,7 +164,9 @@ class Fencing:
             self._marked_names.add(name)
 
     async def _read_promotions(self, name: str, *, is_expected: bool) -> dict[str, PromotionMarker | None]:
-        client, handle, now_ms = self._context.client, self._context.get_repository(name), self._context.clock()
+        client = self._context.client
+        handle = self._context.get_repository(name)
+        now_ms = self._context.clock()
         last_change = ChangePosition.from_message((await fetch_change_log(client)).last)
         look = self._looks.get(name)
         is_idle = look and look.last_change == last_change and 0 <= now_ms - look.time_ms < _IDLE_LOOK_INTERVAL_MS

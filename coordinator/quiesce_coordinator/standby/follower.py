@@ -82,7 +82,8 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
     async with DaemonClient(task.cluster, name="archive follower", timeout=_CALL_TIMEOUT_S) as client:
         replication = await client.admin.get_replication()
         repository = await read(partial(open_repository, address, expected=task.protection, retry_limit=RetryLimit.JOB))
-        archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
+        archive = Archive(repository, replication.source.timeline_id)
+        cursor = replication.cursor
         while task.until is None or ChangePosition.from_message(cursor.position) < task.until:
             if (file := await read(partial(read_next_file, archive, cursor))) is None:
                 if task.until is not None:
@@ -93,7 +94,8 @@ async def run_follower(task: FollowerTask, parent: Parent[FollowerReport]) -> No
             requests = FileRequests(archive, file)
             previous_digest = cursor.file_digest
             while cursor.file_digest == previous_digest:
-                before, cursor = cursor, await send_in_parts(client.admin, requests.build_next(cursor))
+                before = cursor
+                cursor = await send_in_parts(client.admin, requests.build_next(cursor))
                 if cursor == before:
                     return
                 parent.report(FollowerReport(has_succeeded=True))
@@ -106,7 +108,8 @@ def read_next_file(archive: Archive, cursor: ArchiveCursor) -> ChangeFile | None
         StandbyStopped: the file is a gap, or belongs to another history.
         DamagedObject, ChangesNotArchived, RepositoryUnusable: it cannot be read.
     """
-    position, number = ChangePosition.from_message(cursor.position), cursor.file_number + 1
+    position = ChangePosition.from_message(cursor.position)
+    number = cursor.file_number + 1
     if not cursor.file_digest:
         number = archive.find_files(position.previous(), position).start
     if not archive.has_file(number):

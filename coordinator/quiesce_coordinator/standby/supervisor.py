@@ -42,8 +42,10 @@ def read_source_end(repository: Repository, replication: Replication) -> Archive
         StandbyStopped: the archive does not continue after the cursor.
         DamagedObject, RepositoryUnusable: the next file is lost, or the end is not known.
     """
-    archive, cursor = Archive(repository, replication.source.timeline_id), replication.cursor
-    end, position = archive.read_end(), ChangePosition.from_message(cursor.position)
+    archive = Archive(repository, replication.source.timeline_id)
+    cursor = replication.cursor
+    end = archive.read_end()
+    position = ChangePosition.from_message(cursor.position)
     if end is None or end.position < position:
         # A failover may have taken later changes from another repository.
         raise reasons.standby_stopped(

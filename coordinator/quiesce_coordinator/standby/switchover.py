@@ -229,7 +229,8 @@ class StandbyService(StandbyServicer):
 
     async def _prepare_switchover(self, replication: Replication, token: WatchToken, wait_ms: int) -> None:
         """Wait for the demotion, and win the race against its cancellation and against other standbys."""
-        source, own_id = replication.source, self._client.cluster_id or ""
+        source = replication.source
+        own_id = self._client.cluster_id or ""
 
         def claim_demotion(repository: Repository) -> None:
             archive = Archive(repository, source.timeline_id)

@@ -97,7 +97,9 @@ class Archiver:
         self._is_writing = self._is_watch_over = False
         self._summary_error = ""
         self._unreported_files: list[ChangeFileHeader] = []
-        self._may_be_due, self._has_space, self._has_full_group = asyncio.Event(), asyncio.Event(), asyncio.Event()
+        self._may_be_due = asyncio.Event()
+        self._has_space = asyncio.Event()
+        self._has_full_group = asyncio.Event()
 
     async def run(self) -> None:
         """Archive until the node that sends the changes fails. Raises QuiesceError."""
@@ -124,7 +126,8 @@ class Archiver:
         address = resolve_shared_repository(self._task.repository)
         repository = open_repository(address, expected=self._task.protection, retry_limit=RetryLimit.JOB)
         archive = Archive(repository, self._task.timeline_id)
-        archive.are_nodes_behind, archive.on_stored = self._task.are_nodes_behind, self._unreported_files.append
+        archive.are_nodes_behind = self._task.are_nodes_behind
+        archive.on_stored = self._unreported_files.append
         return archive
 
     # --- where to continue
@@ -154,7 +157,8 @@ class Archiver:
         if end is None:
             end = await self._call_repository(lambda: archive.start(start, start_ms))
         else:
-            reason, previous = self._explain_gap(end.position), end
+            reason = self._explain_gap(end.position)
+            previous = end
             hit_failpoint("archive.gap.before")
             end = await self._call_repository(lambda: archive.append_gap(previous, start, start_ms, reason))
             hit_failpoint("archive.gap.after")
@@ -198,14 +202,17 @@ class Archiver:
 
     async def _write_files(self, archive: Archive, end: ArchiveEnd) -> None:
         # The first file comes at once, also without changes. It fences the archiver of an earlier coordinator.
-        last_file_s, idle_files = -math.inf, 0
+        last_file_s = -math.inf
+        idle_files = 0
         while True:
             await self._wait_until_due(end, last_file_s, IDLE_PAUSES_S[min(idle_files, len(IDLE_PAUSES_S) - 1)])
             if self._is_watch_over and not self._batch.changes:
                 return
-            batch, self._batch = self._batch, replace(self._batch, changes=[], size_bytes=0)
+            batch = self._batch
+            self._batch = replace(self._batch, changes=[], size_bytes=0)
             self._has_space.set()
-            last_file_s, idle_files = time.monotonic(), 0 if batch.changes else idle_files + 1
+            last_file_s = time.monotonic()
+            idle_files = 0 if batch.changes else idle_files + 1
             end = await self._write_batch(archive, end, batch)
             del batch
 
@@ -280,7 +287,8 @@ class Archiver:
             await asyncio.sleep(REPORT_INTERVAL_S)
 
     def _send_report(self) -> None:
-        progress, files = ArchiveProgress(*self._written) if self._written else None, self._unreported_files[:]
+        progress = ArchiveProgress(*self._written) if self._written else None
+        files = self._unreported_files[:]
         # Another thread may append a header meanwhile.
         del self._unreported_files[: len(files)]
         self._report(ArchiverReport(progress, files, self._summary_error, describe_outage(self._location)))

@@ -115,7 +115,8 @@ class Copier:
                     roles=ARCHIVING_ROLES,
                     source=policy.spec.repository,
                 )
-                name, state = policy.spec.name, policy.get_copy_state(target)
+                name = policy.spec.name
+                state = policy.get_copy_state(target)
                 inputs: object = policy.last_snapshot_id, self._is_replaced(state)
                 run = partial(self._copy_snapshots, policy, target)
                 yield build_item(WorkKey(WorkKind.COPY_SNAPSHOTS, target, name), run, inputs)
@@ -160,8 +161,10 @@ class Copier:
             LineageConflict: the target has snapshots of this name from another lineage.
             QuiesceError: a repository cannot be used.
         """
-        context, state = self._context, policy.get_copy_state(repository)
-        source, target = context.get_repository(policy.spec.repository), context.get_repository(repository)
+        context = self._context
+        state = policy.get_copy_state(repository)
+        source = context.get_repository(policy.spec.repository)
+        target = context.get_repository(repository)
         await target.check_copy_target(source, is_first_copy=not state.snapshot_id)
         if state.is_for_other_repository(target_id := target.expected_protection.id):
             state = CopyState(repository)
@@ -169,7 +172,9 @@ class Copier:
         # Snapshots that were handed over are not copied: their log indexes are those of another log.
         decisions = msgspec.structs.replace(await context.lineage_checker.load_decisions(), handed_over={})
         owner = SnapshotOwner(context.client.cluster_id or "", policy.spec, decisions)
-        errors, log_indexes, count = dict[str, QuiesceError](), dict[str, int](), 0
+        errors = dict[str, QuiesceError]()
+        log_indexes = dict[str, int]()
+        count = 0
 
         def copy_next_snapshot(original: Repository, copy: Repository) -> tuple[str, int]:
             """Copy the newest missing snapshot, and return its id. If none is missing, return the newest log index."""
@@ -204,7 +209,8 @@ class Copier:
 
     async def _copy_changes(self, policy: BackupPolicy, repository: str, inputs: object) -> None:
         """Copy all missing change files, if the target may lack any."""
-        context, loop = self._context, asyncio.get_running_loop()
+        context = self._context
+        loop = asyncio.get_running_loop()
         with postpone_on_error():
             change_log = await fetch_change_log(context.client)
         archived, last_change = map(ChangePosition.from_message, (change_log.archived, change_log.last))
@@ -217,7 +223,8 @@ class Copier:
             return
         # After a failure, only a real copy counts as a success.
         self._copied_changes.pop(repository, None)
-        source, target = context.get_repository(policy.spec.repository), context.get_repository(repository)
+        source = context.get_repository(policy.spec.repository)
+        target = context.get_repository(repository)
         timeline_id = await context.lineage_checker.fetch_timeline_id()
 
         def copy_new_files(original: Repository, opened: Repository) -> ChangePosition | None:

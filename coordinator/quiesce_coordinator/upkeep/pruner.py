@@ -164,13 +164,15 @@ def _plan_from_manifests(
 
 def prune_change_files(repository: Repository, owner: SnapshotOwner, now_ms: int) -> int:
     """Delete the change files before the policy's window, and abandoned archives. Return the number of files."""
-    window, live_id = compute_window(repository), owner.timeline_id if owner.spec.continuous_ms else ""
+    window = compute_window(repository)
+    live_id = owner.timeline_id if owner.spec.continuous_ms else ""
     deleted = 0
     deleter = Deleter(repository.objects)
     with deleter.defer_failure():
         deleted += delete_abandoned_archives(window, {owner.cluster_id, *owner.decisions.handed_over}, live_id, now_ms)
     if live_id:
-        archive, start = window.get_timeline(live_id).archive, ChangePosition(owner.find_window_starts(window)[live_id])
+        archive = window.get_timeline(live_id).archive
+        start = ChangePosition(owner.find_window_starts(window)[live_id])
         with deleter.defer_failure():
             deleted += prune_archive(archive, find_first_needed_group(archive, start), now_ms)
     deleter.raise_failures()
@@ -255,7 +257,8 @@ class Pruner:
                 key = WorkKey(WorkKind.RETENTION, name, policy.spec.name)
                 yield WorkItem(key, partial(self._run_retention, policy, name), inputs, retry=_RETRY, title="retention")
         for location in {*map(self._context.repositories.find_location, names)} - {""}:
-            key, run = WorkKey(WorkKind.GARBAGE, location), partial(self._run_collection, location)
+            key = WorkKey(WorkKind.GARBAGE, location)
+            run = partial(self._run_collection, location)
             yield WorkItem(key, run, self._collection_requests[location], retry=_COLLECTION_RETRY)
 
     async def _run_retention(self, policy: BackupPolicy, name: str) -> None:
@@ -314,7 +317,8 @@ class Pruner:
     async def _plan_repository(
         self, name: str, policy: BackupPolicy, now_ms: int, upcoming: RetentionCandidate | None = None
     ) -> list[RetentionDecision]:
-        repository, owner = self._context.get_repository(name), await self._build_owner(policy)
+        repository = self._context.get_repository(name)
+        owner = await self._build_owner(policy)
         constraints = await self._load_copy_constraints(repository, policy, now_ms)
         decisions = await repository.run(
             lambda opened: plan_repository_retention(opened, owner, constraints, now_ms, upcoming)
@@ -363,8 +367,10 @@ class Pruner:
             ObjectsNotDeleted: a repository refuses to delete some snapshots or change files. The others were deleted.
             UnknownPolicy: no policy has this name.
         """
-        policy, now_ms = (await self._policies.find_policy(policy_name)).value, await self._read_retention_clock_ms()
-        result, pruned_names = ApplyRetentionResponse(), []
+        policy = (await self._policies.find_policy(policy_name)).value
+        now_ms = await self._read_retention_clock_ms()
+        result = ApplyRetentionResponse()
+        pruned_names = []
         last_error: QuiesceError | None = None
         for name in (name for name in policy.retention_repositories if only_repository in ("", name)):
             removed_before = len(result.removed)
@@ -390,7 +396,8 @@ class Pruner:
         self, name: str, policy: BackupPolicy, now_ms: int, result: ApplyRetentionResponse
     ) -> None:
         await self._copy_pins_to_target(policy.spec.repository, name)
-        repository, decisions = self._context.get_repository(name), await self._plan_repository(name, policy, now_ms)
+        repository = self._context.get_repository(name)
+        decisions = await self._plan_repository(name, policy, now_ms)
         result.decisions.extend(decisions)
         kept_ids = [decision.snapshot_id for decision in decisions if decision.keep]
 

@@ -163,7 +163,8 @@ class WorkQueue:
             # A takeover must not end an alarm.
             results = await self.load_results()
             self._failed = {key: result._replace(is_waiting=False) for key, result in results.failed if result.failures}
-        decisions, policies = await self._lineage_checker.load_decisions(), await self._policies.load_policies()
+        decisions = await self._lineage_checker.load_decisions()
+        policies = await self._policies.load_policies()
         role = (await self._admin.get_replication()).role
         items = {item.key: item for planner in planners for item in planner(policies, decisions) if role in item.roles}
         for key in self._entries.keys() - items.keys():

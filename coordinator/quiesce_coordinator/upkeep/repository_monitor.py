@@ -57,7 +57,9 @@ from quiesce_core.snapshot.lineage import Lineage
 log = structlog.get_logger("check")
 
 # A check costs more for a long archive, so the pause grows by ten seconds for each group of change files.
-CHECK_INTERVAL_S, MAX_CHECK_INTERVAL_S, _PAUSE_PER_GROUP_S = 600.0, 1_800.0, 10.0
+CHECK_INTERVAL_S = 600.0
+MAX_CHECK_INTERVAL_S = 1_800.0
+_PAUSE_PER_GROUP_S = 10.0
 _RETRY_S = 30.0
 # However often operators ask for the status, their checks take at most this part of the time.
 _MAX_REFRESH_SHARE = 0.1
@@ -189,7 +191,9 @@ class RepositoryMonitor:
     async def check_repository(self, location: str) -> None:
         """Check one repository, and store the result. Raises its errors, or WorkPostponed if the cluster fails."""
         async with (watch := self._watches[location]).lock:
-            began_s, watch.next_refresh_s, watch.timeline = time.monotonic(), math.inf, None
+            began_s = time.monotonic()
+            watch.next_refresh_s = math.inf
+            watch.timeline = None
             try:
                 with postpone_on_error(unless=(RepositoryUnusable, RepositoryMissing, RepositoryBusy, DamagedObject)):
                     # Read this first. If another coordinator stores snapshots meanwhile, the result is refused.
@@ -212,7 +216,8 @@ class RepositoryMonitor:
         own = [policy for policy in policies if self._locate_all(policy)[0] == watch.location]
         lineage = await self._context.lineage_checker.fetch_lineage()
         decisions = await self._context.lineage_checker.load_decisions()
-        continuous, archive = find_continuous_policy(policies), await self._archives.load_state()
+        continuous = find_continuous_policy(policies)
+        archive = await self._archives.load_state()
         timeline_id = decisions.get_timeline_id(lineage.cluster_id)
         await self._repositories.known.load()
 
@@ -336,7 +341,8 @@ class RepositoryMonitor:
 
     async def _back_up_if_needed(self, policy: BackupPolicy, unusable_ids: set[str], timeline: Timeline | None) -> None:
         """Start a backup if the newest state cannot be restored: at first, after a gap, and after damage."""
-        name, cause = policy.spec.name, timeline.explain_lost_end() if timeline else ""
+        name = policy.spec.name
+        cause = timeline.explain_lost_end() if timeline else ""
         if policy.last_snapshot_id in unusable_ids:
             cause = f"snapshot {policy.last_snapshot_id} is missing or damaged"
         if not cause:
@@ -355,7 +361,9 @@ class RepositoryMonitor:
         (window, inventory, sources), watch.checked = watch.checked, None
         repository = self._context.get_repository(watch.location)
         has_holes = any(timeline.outline.lost_numbers for timeline in window.timelines.values())
-        has_changed, period_ms, now_ms = False, self._scrub_period_ms, self._context.clock()
+        has_changed = False
+        period_ms = self._scrub_period_ms
+        now_ms = self._context.clock()
         # After a long pause or a jump of the clock, one period is enough.
         since_ms = now_ms - min(now_ms - inventory.scrubbed_ms, period_ms)
         until_ms = min(now_ms, since_ms + int(2_000 * self._max_interval_s))
@@ -363,7 +371,8 @@ class RepositoryMonitor:
             try:
                 if period_ms and abs(now_ms - since_ms) >= 500 * min(CHECK_INTERVAL_S, self._max_interval_s):
                     scrub = partial(scrub_repository, window, since_ms, until_ms, period_ms, check_stopped)
-                    has_changed, watch.scrubbed_ms = await repository.run_blocking(scrub), until_ms
+                    has_changed = await repository.run_blocking(scrub)
+                    watch.scrubbed_ms = until_ms
                 for source in sources if has_holes or inventory.damaged or inventory.missing else ():
                     original = await source.run(lambda opened: opened)
                     heal = partial(heal_copy, original, window, inventory.missing, check_stopped, self._throttle)

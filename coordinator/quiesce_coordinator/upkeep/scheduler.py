@@ -177,7 +177,8 @@ class Scheduler:
         """Store decisions, and carry them out."""
         previous_runs = entry.value.get_runs(kind)
         await self._policies.compare_and_set(entry, entry.value.apply_decisions(kind, table, decisions, self._clock()))
-        runs, name = entry.value.get_runs(kind), entry.value.spec.name
+        runs = entry.value.get_runs(kind)
+        name = entry.value.spec.name
         assert previous_runs is not None and runs is not None  # noqa: S101, PT018 - decisions are about existing runs
         for decision in decisions:
             log.info("policy decision", policy=name, kind=kind, what=str(decision))
@@ -214,7 +215,8 @@ class Scheduler:
             return await self._end_run(entry, kind)
         if job.state != JOB_STATE_SUCCEEDED:
             return await self._record_failure(entry, kind, build_job_error(job), interrupted=is_cancelled)
-        policy, outcome = entry.value.with_runs(kind, last_success_ms=job.ended_ms, last_error=""), "is verified"
+        policy = entry.value.with_runs(kind, last_success_ms=job.ended_ms, last_error="")
+        outcome = "is verified"
         if kind is RunKind.BACKUP:
             outcome = "published"
             # Before the record: if this coordinator dies in between, the next one repeats the heartbeat.
@@ -246,7 +248,9 @@ class Scheduler:
         interrupted: bool = False,
     ) -> float:
         """Enter the end of the current run into the timetable. An interrupted drill is repeated."""
-        runs, schedule, now_ms = entry.value.get_runs(kind), entry.value.get_schedule(kind), self._clock()
+        runs = entry.value.get_runs(kind)
+        schedule = entry.value.get_schedule(kind)
+        now_ms = self._clock()
         assert runs is not None  # noqa: S101 - a run has ended
         table, decisions = runs.table.end_run(schedule, now_ms, succeeded=succeeded, failed=failed)
         if interrupted and not table.running and entry.value.is_scheduled(kind):
@@ -286,11 +290,14 @@ class Scheduler:
             lease_ms=spec.lease_ms,
             drain=spec.drain,
         )
-        runs, probe = policy.backups, await self._probe_repository(policy)
+        runs = policy.backups
+        probe = await self._probe_repository(policy)
         if not probe.done():
             return
         job = build_backup_job(request)
-        job.id, job.policy, job.backup.manual_run = runs.run_id, spec.name, runs.table.manual
+        job.id = runs.run_id
+        job.policy = spec.name
+        job.backup.manual_run = runs.table.manual
         if (stall := probe.result()) is not None:
             end_job(job, build_failure(stall))
         await self._jobs.start(job)
@@ -301,7 +308,8 @@ class Scheduler:
     async def _probe_repository(self, policy: BackupPolicy) -> asyncio.Task[RepositoryUnusable | None]:
         """Ask the repository once before each backup. A job that waits for it would delay all other backups."""
         repository = self._repositories.get(policy.spec.repository)
-        key, run_id = (policy.spec.name, repository.location), policy.backups.run_id
+        key = (policy.spec.name, repository.location)
+        run_id = policy.backups.run_id
         if key not in self._probes or self._probes[key][0] != run_id:
             probe = asyncio.create_task(repository.find_stall())
             self._probes[key] = run_id, probe

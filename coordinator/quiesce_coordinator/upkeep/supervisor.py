@@ -150,7 +150,8 @@ class ArchiveSupervisor:
         if state != self._stored_state:
             # This is another archive, or another coordinator has continued it.
             self._state = self._stored_state = state
-            self._is_repository_checked, self._reported = False, None
+            self._is_repository_checked = False
+            self._reported = None
         # If the cluster is slow, the archiver does not wait for it.
         publisher = asyncio.create_task(run_periodically(self._publish_state, self._state_changed, _RETRY_S, "archive"))
         try:
@@ -177,8 +178,10 @@ class ArchiveSupervisor:
         return was_standby and (await fetch_change_log(self._client)).enabled
 
     async def _load_or_begin_state(self, spec: PolicySpec) -> ArchiveState:
-        location, cluster_id = self._context.get_repository(spec.repository).location, self._client.cluster_id or ""
-        state, decisions = await self._states.load_state(), await self._context.lineage_checker.load_decisions()
+        location = self._context.get_repository(spec.repository).location
+        cluster_id = self._client.cluster_id or ""
+        state = await self._states.load_state()
+        decisions = await self._context.lineage_checker.load_decisions()
         timeline_id = decisions.get_timeline_id(cluster_id)
         if state is None or (state.location, state.timeline_id) != (location, timeline_id):
             state = ArchiveState(cluster_id, location, clock_ms(), timeline_id=timeline_id)
@@ -218,7 +221,8 @@ class ArchiveSupervisor:
 
     async def _compare_clocks(self, command: Awaitable[ChangeLogStatus]) -> None:
         """Send a command, and compare the time that the nodes give it with the clock of this machine."""
-        sent_ms, change_log = clock_ms(), await command
+        sent_ms = clock_ms()
+        change_log = await command
         self._are_nodes_behind = min(sent_ms, clock_ms()) - change_log.time_ms > CLOCK_TOLERANCE_MS
 
     def _build_task(self, change_log: ChangeLogStatus) -> ArchiverTask:
@@ -265,7 +269,8 @@ class ArchiveSupervisor:
 
     async def _publish_state(self) -> float:
         self._leadership.check_is_leader()
-        state, position = self._state, self._written
+        state = self._state
+        position = self._written
         if position is not None and position != self._reported:
             # The next archiver turns the change log on again.
             with suppress_errors(reasons.change_log_off):

@@ -17,9 +17,11 @@ from quiesce_core.repository.archive.outline import ArchiveOutline
 from quiesce_core.repository.archive.window import Period, Timeline
 
 # The state is stored with each change file, so it must stay small. These are the newest ones.
-_MAX_PERIODS, _MAX_SNAPSHOTS = 40, 100
+_MAX_PERIODS = 40
+_MAX_SNAPSHOTS = 100
 # The intervals of the histograms of the last hour and the last day: their length in minutes, and their number.
-_HOUR_SCALE, _DAY_SCALE = (1, 60), (15, 96)
+_HOUR_SCALE = (1, 60)
+_DAY_SCALE = (15, 96)
 _ARCHIVE_INTERVALS = 96
 
 
@@ -63,7 +65,8 @@ class WindowPromise(NamedTuple):
 def assess_window(previous: WindowState, timeline: Timeline, promise: WindowPromise) -> WindowState:
     """Return the state that follows `previous`."""
     since_ms, window_ms, accepted, earlier, has_begun, end = promise
-    spans, promised = timeline.outline.spans, previous.promised_start if previous.since_ms == since_ms else None
+    spans = timeline.outline.spans
+    promised = previous.promised_start if previous.since_ms == since_ms else None
     # The archive reaches a new snapshot some seconds later. Until then, the range before it counts.
     based = [part for part in timeline.ranges if part.span]
     unbroken = timeline.list_joined_ranges(based[-1]) if based and based[-1].span is spans[-1] else []
@@ -81,7 +84,8 @@ def assess_window(previous: WindowState, timeline: Timeline, promise: WindowProm
         end_ms = unbroken[0].start_ms if unbroken else max(timeline.list_times_ms(), default=promised.time_ms)
         loss = Period(promised.time_ms, end_ms, "a snapshot or the change files were deleted or damaged")
         if any(span.until.log_index >= promised.index for span in timeline.outline.gaps):
-            gap, loss = max(timeline.list_gaps()), None
+            gap = max(timeline.list_gaps())
+            loss = None
     status = describe_timeline(timeline if end is None else timeline.end_at(end.takeover, end.successor_id))
     status.earlier.extend(earlier)
     return WindowState(previous.location, since_ms, status.SerializeToString(), promised, not unbroken, gap, loss)
@@ -103,12 +107,14 @@ def describe_timeline(timeline: Timeline) -> ArchiveStatus:
         )
     if last := next((part for part in reversed(timeline.ranges) if part.span), None):
         status.restorable.CopyFrom(last.end.to_message())
-        status.cluster_id, status.snapshot_id = last.snapshot.cluster_id, last.snapshot.snapshot_id
+        status.cluster_id = last.snapshot.cluster_id
+        status.snapshot_id = last.snapshot.snapshot_id
     return status
 
 
 def _build_histogram(outline: ArchiveOutline, minutes: int, length: int) -> ChangeHistogram:
-    step_ms, counts = minutes * MINUTE_MS, Counter[int]()
+    step_ms = minutes * MINUTE_MS
+    counts = Counter[int]()
     for minute, count in outline.changes_by_minute.items():
         counts[minute // minutes] += count
     first = max(outline.spans[-1].until_ms // step_ms - length + 1, 0)

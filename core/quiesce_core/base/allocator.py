@@ -2,7 +2,8 @@
 
 import ctypes
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 # glibc maps larger blocks separately, and unmaps them when they are freed. With a lower limit, copying the records of
 # large batches caused many page faults. Under a flood of batches, nodes then had no time for their heartbeats. With a
 # higher limit the process keeps twice the memory under such a flood.

@@ -256,7 +256,8 @@ def _parse_bucket_address(text: str) -> Bucket:
         options = dict(parse_qsl(parts.query, keep_blank_values=True, strict_parsing=bool(parts.query)))
     except ValueError as error:
         raise build_address_error(error) from None
-    provider, account = Provider(parts.scheme), options.get("account", "")
+    provider = Provider(parts.scheme)
+    account = options.get("account", "")
     form, allowed_options = _BUCKET_FORMS[provider]
     if "@" in parts.netloc or options.keys() - {*allowed_options}:
         raise build_address_error(
@@ -279,7 +280,8 @@ def _parse_bucket_address(text: str) -> Bucket:
         bucket_time = normalize_utc_time(options["bucket-time"]) if "bucket-time" in options else ""
     except ValueError as error:
         raise build_address_error(error) from None
-    region, profile = options.get("region", ""), options.get("profile", "")
+    region = options.get("region", "")
+    profile = options.get("profile", "")
     style = options.get("addressing-style", "path")
     if style not in ("path", VIRTUAL_STYLE):
         raise build_address_error("the addressing style is `path` or `virtual`")

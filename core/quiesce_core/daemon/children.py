@@ -156,7 +156,8 @@ class Child(Generic[Report]):
         self.pid = process.pid
         self._program = program
         self._process = process
-        self._orders, self._messages = process.stdin, process.stdout
+        self._orders = process.stdin
+        self._messages = process.stdout
         self._silence_s = silence_s
         self._timeout_s = silence_s and max(silence_s, START_TIMEOUT_S)
         self._output = b""

@@ -24,7 +24,9 @@ from quiesce_core.base.advanced_option import AdvancedOption
 from quiesce_core.base.paths import is_relative_path, resolve_local_path
 
 # Values of keys, as the help shows them.
-DURATION, SIZE, FLAG = "DURATION", "SIZE", ""
+DURATION = "DURATION"
+SIZE = "SIZE"
+FLAG = ""
 
 # More than any configuration needs. The path may name a device, which could be endless.
 _MAX_FILE_BYTES = 1 << 20

@@ -75,7 +75,9 @@ def build_request_metrics(requests: RequestCounts) -> list[Metric]:
 
 def build_admission_metrics(pools: Iterable[Pool]) -> list[Metric]:
     """Return how full the pools of a daemon are, and which callers were refused."""
-    capacities, used, refusals = Counter[tuple[str, ...]](), Counter[tuple[str, ...]](), Counter[tuple[str, ...]]()
+    capacities = Counter[tuple[str, ...]]()
+    used = Counter[tuple[str, ...]]()
+    refusals = Counter[tuple[str, ...]]()
     for pool in pools:
         capacities[pool.name,] += pool.capacity
         for caller_class in CallerClass:

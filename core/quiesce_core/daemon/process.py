@@ -140,12 +140,14 @@ class LogRateLimit:
         """Return the line, or raise DropEvent to drop it. The audit log and the debug log stay complete."""
         if event.get("event") == AUDIT_EVENT or method == "debug":
             return event
-        name, now = str(event.get("event")), self._monotonic()
+        name = str(event.get("event"))
+        now = self._monotonic()
         window_start_s, count = self._windows.get(name, (now, 0))
         if now - window_start_s >= self._interval_s:
             if count > self._burst:
                 event["held_back"] = count - self._burst
-            window_start_s, count = now, 0
+            window_start_s = now
+            count = 0
         self._windows[name] = (window_start_s, count + 1)
         if count >= self._burst:
             raise structlog.DropEvent

@@ -52,7 +52,8 @@ def select_for_export(schema: Schema, options: ExportOptions) -> ExportSelection
         UnknownClass, UnknownRecordCluster: an option names a class or record cluster that does not exist.
     """
     _check_filter_names(schema, options)
-    database, filled_classes = schema.definition, _select_classes_with_records(schema, options)
+    database = schema.definition
+    filled_classes = _select_classes_with_records(schema, options)
     filled_clusters = frozenset(
         cluster.id for cluster in database.clusters if _exports_records(cluster, schema, filled_classes, options)
     )

@@ -118,7 +118,8 @@ class ExportLayout:
         self.added_records: tuple[tuple[int, int, bytes], ...] = ()
         if options.security and not Schema(database).find_class("ORole"):
             secured = add_admin_security(database, options.engine, options.admin_password)
-            database, self.added_records = secured.database, secured.records
+            database = secured.database
+            self.added_records = secured.records
         self._database = database
         self._options = options
         selection = select_for_export(Schema(database), options)
@@ -192,7 +193,8 @@ class ExportLayout:
         OrientDB keeps record ids only if the ids of the record clusters start at 0 and have no gaps. Fillers have the
         name that OrientDB itself gives to the id, or `gap_N`.
         """
-        names, used_names = self._names_by_file_id, set(self.cluster_names.values())
+        names = self._names_by_file_id
+        used_names = set(self.cluster_names.values())
         fixed_names = _FILLER_NAMES | {cluster_id: name for name, cluster_id in self._options.engine.fixed_clusters}
         known_names = {cluster_id: name for cluster_id, name in fixed_names.items() if name not in used_names} | names
         cluster_ids = range(max(names, default=-1) + 1)
@@ -232,7 +234,8 @@ class ExportLayout:
         return b",".join(parts) + b"}"
 
     def _build_info_section(self) -> dict[str, Any]:
-        database, engine = self._database, self._options.engine
+        database = self._database
+        engine = self._options.engine
         default_cluster_id = next((cluster.id for cluster in database.clusters if cluster.name == "default"), -1)
         return {
             "name": database.name,
@@ -432,7 +435,8 @@ def format_record(
         id_mapper: the cluster ids of the file.
     """
     body = record.body
-    cluster, position = record.cluster, record.position
+    cluster = record.cluster
+    position = record.position
     if record.kind == _DOCUMENT:
         body = remove_invalid_keys(body).strip(b" ")
         if b"\n" in body or b"\r" in body or b"\t" in body or body[1:2] == b" ":
@@ -445,9 +449,11 @@ def format_record(
             id_mapper.map_cluster_id(cluster), position, record.version, comma, body[1:],
         )  # fmt: skip
     if flat_rids and f"#{cluster}:{position}" in flat_rids and _is_utf8(body):
-        kind, value = b"f", quote_json_string(body.decode()).encode("ascii")
+        kind = b"f"
+        value = quote_json_string(body.decode()).encode("ascii")
     else:
-        kind, value = b"b", b'"' + b2a_base64(body, newline=False) + b'"'
+        kind = b"b"
+        value = b'"' + b2a_base64(body, newline=False) + b'"'
     return b'{"@type":"%b","@rid":"#%d:%d","@version":%d,"value":%b}' % (
         kind, id_mapper.map_cluster_id(cluster), position, record.version, value,
     )  # fmt: skip

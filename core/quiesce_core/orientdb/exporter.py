@@ -194,7 +194,8 @@ class _ScanWriter:
         self._current_cluster = next_cluster
 
     def finish_export(self) -> ExportReport:
-        layout, options = self._layout, self._options
+        layout = self._layout
+        options = self._options
         if options.records:
             for cluster, position, body in layout.added_records:
                 record = Record(cluster=cluster, position=position, version=1, kind=_DOCUMENT, body=body)

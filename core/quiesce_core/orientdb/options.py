@@ -132,7 +132,8 @@ def parse_options(
             word = text[offset:].split(maxsplit=1)[0]
             raise reasons.invalid_option(option=word, detail="it does not have the form `-name=value`")
         offset = match.end()
-        name, value = match[1], (match[2] or "").strip("\"'")
+        name = match[1]
+        value = (match[2] or "").strip("\"'")
         lower_name = to_lower_case(name)
         if lower_name in presets:
             changes |= presets[lower_name]

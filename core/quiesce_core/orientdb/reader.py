@@ -107,7 +107,8 @@ class ByteSource:
                 continue
             compressed = b""
             if gzip.needs_input:
-                compressed, self._pending = self._pending or self._read_file_chunk(), b""
+                compressed = self._pending or self._read_file_chunk()
+                self._pending = b""
                 self._ended = self._truncated = not compressed
             try:
                 data = gzip.decompress(compressed, self._chunk_bytes)
@@ -358,7 +359,8 @@ class ExportScanner:
             return parse_record(text, offset, self._new_ids, self._count_lost_blob_keys)
         except RecordParseError as error:
             # The report takes its place and the record id from the cursor, so go back to the start of the record.
-            record_end, self._cursor = self._cursor, offset - self._buffer_offset
+            record_end = self._cursor
+            self._cursor = offset - self._buffer_offset
             if on_malformed is None:
                 self.raise_malformed(error)
             on_malformed(offset, self._peek_record_id(), error)
@@ -372,7 +374,8 @@ class ExportScanner:
                 raise FileUnusable(file=self._source.path, detail=f"section {self.section} is too large")
             if not self._refill_buffer():
                 self.raise_truncated()
-        start, self._cursor = self._cursor, end_index + 1
+        start = self._cursor
+        self._cursor = end_index + 1
         return self._buffer_offset + start, self._data[start : end_index + 1]
 
 

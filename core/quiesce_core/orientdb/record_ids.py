@@ -67,7 +67,8 @@ class RidSet:
 
         Raises DuplicateRecord.
         """
-        cluster, next_position = self._cluster, self._next_position
+        cluster = self._cluster
+        next_position = self._next_position
         for record in records:
             position = record[1]
             if position == next_position and record[0] == cluster:
@@ -78,7 +79,8 @@ class RidSet:
             if record[0] == cluster and position == next_position - 1:
                 raise DuplicateRecord(f"#{cluster}:{position}")
             cluster = self._cluster = record[0]
-            self._run_start, next_position = position, position + 1
+            self._run_start = position
+            next_position = position + 1
         self._next_position = next_position
 
     def _end_run(self) -> None:
@@ -101,7 +103,8 @@ class RidSet:
             self._run_ranks[cluster] = array("Q", accumulate(lengths, initial=0))
 
     def _sort_runs(self, cluster: int) -> None:
-        starts, ends = self._starts[cluster], self._ends[cluster]
+        starts = self._starts[cluster]
+        ends = self._ends[cluster]
         if any(a > b for a, b in pairwise(starts)):
             order = sorted(range(len(starts)), key=starts.__getitem__)
             self._starts[cluster] = array("Q", [starts[i] for i in order])

@@ -108,7 +108,8 @@ class ExportSurvey:
 
     def filter_imported_records(self, records: Iterable[ExportedRecord]) -> list[ExportedRecord]:
         """Return the records to import, without the engine's own and the excluded ones."""
-        clusters, engine_rids = self.counts.keys() - self.emptied_clusters, self.info.engine_records
+        clusters = self.counts.keys() - self.emptied_clusters
+        engine_rids = self.info.engine_records
         selected = [record for record in records if record[0] in clusters and (record[0], record[1]) not in engine_rids]
         return [record for record in selected if record[:2] not in self.skipped] if self.skipped else selected
 
@@ -277,7 +278,8 @@ def _finalize_survey(survey: ExportSurvey) -> None:
     """Compute the values that depend on several sections. The sections may be in any order."""
     counts = survey.rids.count_by_cluster()
     owned_ids = {cluster_id for definition in survey.classes for cluster_id in definition.cluster_ids}
-    used_ids, defined_ids = owned_ids | set(counts), {cluster.id for cluster in survey.clusters}
+    used_ids = owned_ids | set(counts)
+    defined_ids = {cluster.id for cluster in survey.clusters}
     used_names = {cluster.name for cluster in survey.clusters}
     if 0 not in owned_ids | defined_ids and (0, 1) in survey.rids:
         # Without the section `clusters`, nothing else says that #0:0 is the configuration of the engine's storage.

@@ -57,7 +57,8 @@ def pair_records(
     left: Iterator[AnyRecord], right: Iterator[AnyRecord], get_rid: Callable[[AnyRecord], tuple[int, int]]
 ) -> Iterator[tuple[AnyRecord | None, AnyRecord | None]]:
     """Yield the records of two sides that are sorted by id. Records with the same id are a pair."""
-    left_record, right_record = next(left, None), next(right, None)
+    left_record = next(left, None)
+    right_record = next(right, None)
     while left_record is not None or right_record is not None:
         if right_record is None or (left_record is not None and get_rid(left_record) < get_rid(right_record)):
             yield left_record, None
@@ -67,7 +68,8 @@ def pair_records(
             right_record = next(right, None)
         else:
             yield left_record, right_record
-            left_record, right_record = next(left, None), next(right, None)
+            left_record = next(left, None)
+            right_record = next(right, None)
 
 
 def diff_documents(rid: str, left: bytes, right: bytes, *, bag_order: bool = True) -> Iterator[Difference]:

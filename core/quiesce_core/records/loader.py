@@ -104,7 +104,8 @@ def _split_into_batches(records: Iterable[RecordTuple]) -> Iterator[list[RecordT
             raise reasons.record_too_large(size=length, limit=RECORD_BYTES)
         if batch and (len(batch) >= BATCH_RECORDS or size + length > BATCH_BYTES):
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(record)
         size += length
     if batch:
@@ -113,7 +114,8 @@ def _split_into_batches(records: Iterable[RecordTuple]) -> Iterator[list[RecordT
 
 async def _write_batch(client: AsyncClient, database: str, records: Sequence[RecordTuple]) -> None:
     """Write records in their order. If they are above the budget of one write, use several."""
-    done, count = 0, len(records)
+    done = 0
+    count = len(records)
     while part := records[done : done + count]:
         try:
             await client.database(database).write(list(_build_operations(part)), timeout=WRITE_TIMEOUT_S)

@@ -27,7 +27,8 @@ class RecoveryAttempt(ABC):
 
     async def save_start(self, version_floor: int, start_index: int) -> None:
         """Set `version_floor` and `start_index`, also for later runs. Raises what `check_ownership` raises."""
-        self.version_floor, self.start_index = version_floor, start_index
+        self.version_floor = version_floor
+        self.start_index = start_index
 
     @abstractmethod
     def report_progress(self, step: str, done: int = 0, total: int = 0) -> None:

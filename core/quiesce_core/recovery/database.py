@@ -128,7 +128,8 @@ class _DatabaseCopy:
 
     async def publish(self, *, is_own_lineage: bool) -> None:
         """Let the nodes check the hidden database, and give it its name."""
-        definition, target = self._definition, get_target_database(self._request)
+        definition = self._definition
+        target = get_target_database(self._request)
         source = UsedIds(
             name=definition.name,
             database_id=definition.id if is_own_lineage else 0,
@@ -186,7 +187,8 @@ class _DatabaseCopy:
         self._tallies = {cluster.id: RecordTally() for cluster in self._clusters}
         self._attempt.report_progress("load", 0, self.record_count)
         # The owner pages expect that the record with the highest id has each DICTIONARY key.
-        records, ordered = self._read_records(self._tallies), bool(self._dictionaries)
+        records = self._read_records(self._tallies)
+        ordered = bool(self._dictionaries)
         await load_records(
             self._client, self._hidden_name, records, self._report_loaded, ordered=ordered, read_in_thread=True
         )
@@ -195,7 +197,8 @@ class _DatabaseCopy:
         """Yield the records in the order of their ids, and add up their checksums."""
         rows = [row for row in self._point.list_rows(self._definition.name) if row.cluster in tallies]
         for segment in self._point.read_segments(rows):
-            cluster, stored = segment.row.cluster, self._point.decode_records(segment)
+            cluster = segment.row.cluster
+            stored = self._point.decode_records(segment)
             raw = segment.raw if self._new_version is None else replace_versions(segment.raw, self._new_version)
             records, checksum = tallies[cluster]
             checksum = add_to_checksum(checksum, int.from_bytes(segment_checksum(segment.row.page, raw)))

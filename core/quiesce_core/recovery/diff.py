@@ -56,7 +56,8 @@ class RecordDifference(NamedTuple):
 
     def list_fields(self) -> list[Difference]:
         """Return the fields that differ. For an added or removed record, these are all its fields."""
-        rid, sides = str(self.rid), (self.before, self.after)
+        rid = str(self.rid)
+        sides = (self.before, self.after)
         kinds = [side.kind for side in sides if side]
         if len(set(kinds)) > 1:
             return [Difference("record", rid, "@type", *(kind.name.lower() for kind in kinds))]

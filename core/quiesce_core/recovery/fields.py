@@ -26,7 +26,8 @@ _IGNORED_KEYS = ("@type", "@version", "@rid")
 # The name of the only field of a blob.
 _BLOB_FIELD = "value"
 # A message shows so many fields of a record, and so many bytes of a name or a value.
-_SHOWN_FIELDS, _SHOWN_BYTES = 20, 120
+_SHOWN_FIELDS = 20
+_SHOWN_BYTES = 120
 # So much of what two values have in common is shown on each side of their difference.
 _CONTEXT_BYTES = 16
 _ELLIPSIS = "…".encode()
@@ -104,9 +105,11 @@ def compare_fields(
     """Yield each field, or each of `names`, whose value or type differs. None is a missing record."""
     if before is not None and after is not None and before.body == after.body:
         return
-    old_fields, new_fields = read_fields(before), read_fields(after)
+    old_fields = read_fields(before)
+    new_fields = read_fields(after)
     for name in {**new_fields, **old_fields} if names is None else names:
-        old, new = old_fields.get(name), new_fields.get(name)
+        old = old_fields.get(name)
+        new = new_fields.get(name)
         if old != new and (old is None or new is None or _has_other_value(old, new)):
             yield FieldDifference(name, _format_value(old, new), _format_value(new, old))
 

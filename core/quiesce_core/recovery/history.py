@@ -178,7 +178,8 @@ def _describe_classes(classes: dict[str, ChangedClass]) -> Iterator[str]:
     edge_fields = {f"{side}_{'' if name == 'E' else name}": name for name in classes if name for side in ("in", "out")}
     edge_classes = {edge_fields.get(field) for changed in classes.values() for field in changed.fields}
     for action, name in product(("deleted", "created", "updated"), sorted(classes, key=edge_classes.__contains__)):
-        changed, remark = classes[name], "edges" if name in edge_classes else ""
+        changed = classes[name]
+        remark = "edges" if name in edge_classes else ""
         if action == "updated":
             remark = ", ".join([*changed.fields, *["…"] * changed.may_have_more_fields])
             if changed.fields and edge_fields.keys() >= set(changed.fields):
@@ -212,11 +213,13 @@ def _find_database_id(chain: ArchiveChain, request: GetHistoryRequest) -> int:
     """Return the id of the last database that had the name, up to the request's time."""
     snapshots = [part.snapshot for generation in chain.generations for part in generation.timeline.ranges if part.span]
     earlier = [snapshot for snapshot in snapshots if not 0 < request.until_ms < snapshot.log_position.time_ms]
-    since_ms, database_id = 0, None
+    since_ms = 0
+    database_id = None
     for snapshot in earlier or snapshots[:1]:
         for database in snapshot.databases:
             if database.name == request.database:
-                since_ms, database_id = snapshot.log_position.time_ms, database.id
+                since_ms = snapshot.log_position.time_ms
+                database_id = database.id
     selection = StatementFilter(request.database, since_ms=since_ms, until_ms=request.until_ms or None)
     for statement in list_statements(chain, selection, 1):
         database_id = statement.database_id

@@ -91,7 +91,8 @@ async def recover_part(
         FailedAfterChange: some changes are written, and the graph is consistent. Another run does the rest.
     """
     check_selection(request.selection)
-    manifest, name = point.manifest, get_target_database(request)
+    manifest = point.manifest
+    name = get_target_database(request)
     source = await asyncio.to_thread(point.open_database, request.database)
     old = PointView(source).schema
     members = (await client.admin.members()).proto
@@ -204,7 +205,8 @@ class PartRecovery:
             self.rules.obstacles.update(checker.obstacles)
 
     def _plan_missing_schema(self) -> list[SchemaChange]:
-        selection, old = self._request.selection, self._old
+        selection = self._request.selection
+        old = self._old
         # A whole class comes back even if it had no records.
         whole_classes = () if selection.where else selection.classes
         class_names = chain.from_iterable(map(old.get_subclass_names, whole_classes))
@@ -278,7 +280,9 @@ class PartRecovery:
             hit_failpoint("recovery.part.schema.after")
 
     async def _write_changes(self) -> None:
-        live, attempt, failed_drafts = self._live, self._attempt, 0
+        live = self._live
+        attempt = self._attempt
+        failed_drafts = 0
         # An undo finds its earlier writes in the archive.
         if not (self.rules.is_undo or attempt.version_floor):
             # After a failover, an application's update jumps to a floor, and must not look like a write of this run.
@@ -287,7 +291,8 @@ class PartRecovery:
             margin = _VERSION_FLOOR_MARGIN if highest_version < _MAX_VERSION_WITH_MARGIN else 1
             await attempt.save_start(highest_version + margin, live.last_read_index)
         while failed_drafts < RECOVERY_WRITE_ATTEMPTS:
-            needed_count, may_fall_back = self._sheet.count_needed(), self._is_atomic and self._request.allow_steps
+            needed_count = self._sheet.count_needed()
+            may_fall_back = self._is_atomic and self._request.allow_steps
             max_attempts = _ATTEMPTS_BEFORE_STEPS if may_fall_back else RECOVERY_WRITE_ATTEMPTS
             try:
                 return await self._writer.write_changes(atomic=self._is_atomic, max_attempts=max_attempts)
@@ -308,12 +313,14 @@ class PartRecovery:
     def _describe_written(self) -> str:
         """Return a sentence that says what this run has changed, or an empty string."""
         if count := self._sheet.count_changes(written=True).total():
-            kind, statement = "undo" if self.rules.is_undo else "recovery", format_statement_id(self._live.statement_id)
+            kind = "undo" if self.rules.is_undo else "recovery"
+            statement = format_statement_id(self._live.statement_id)
             return f"The {kind} has changed {format_amount(count, 'records')}, as statement {statement}"
         return "The dropped classes exist again" if self._has_changed_schema else ""
 
     def _build_report(self) -> RecoveryReport:
-        sheet, is_written = self._sheet, not self._request.dry_run
+        sheet = self._sheet
+        is_written = not self._request.dry_run
         changes = sheet.count_changes(written=is_written)
         counts = changes + sheet.count_notes()
         skipped_notes = chain(sheet.read_notes(RECORD_ACTION_SKIP), sheet.read_notes(RECORD_ACTION_OMIT))

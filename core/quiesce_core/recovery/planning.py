@@ -215,7 +215,8 @@ def plan_write(tasks: Sequence[PartTask], live: Mapping[RID, RawRecord], rules: 
     """Return the write that does some tasks. `live` has the records of `list_ids_to_read` that exist."""
     notes: list[PlanNote] = []
     while True:
-        planner, allowed_tasks = _WritePlanner(live, rules), []
+        planner = _WritePlanner(live, rules)
+        allowed_tasks = []
         for task in tasks:
             if refusal := planner.run_task(task):
                 notes.append(refusal)
@@ -277,7 +278,8 @@ class _WritePlanner:
         return None
 
     def _recover_record(self, task: RecordTask) -> None:
-        old, current = task.record, self._records.get(task.record.rid)
+        old = task.record
+        current = self._records.get(task.record.rid)
         if current is None and self._rules.version_floor and self._rules.find_later_writes(old.rid).is_deleted:
             self._add_note(old.rid, RECORD_ACTION_SKIP, "it was deleted after the unfinished recovery began")
         elif current is None:
@@ -293,7 +295,8 @@ class _WritePlanner:
             self._add_conflict(old.rid, f"it differs in {_list_names(field.name for field in differences)}")
 
     def _undo_record(self, task: RecordTask, reversal: Reversal) -> None:
-        old, current = task.record, self._records.get(task.record.rid)
+        old = task.record
+        current = self._records.get(task.record.rid)
         if current is None and not reversal.puts_back:
             if reversal.existed is not None or reversal.field_writers:
                 dropped_class = self._rules.obstacles.get((old.rid, RECORD_ACTION_PUT_BACK))
@@ -335,7 +338,8 @@ class _WritePlanner:
 
     def _may_delete(self, current: RawRecord | None, reversal: Reversal) -> bool:
         """Return whether a created record can go. Earlier tasks have removed the edges that the statements created."""
-        rid, writer = reversal.latest.rid, next(filter(None, reversal.field_writers.values()), reversal.record_writer)
+        rid = reversal.latest.rid
+        writer = next(filter(None, reversal.field_writers.values()), reversal.record_writer)
         if writer or (current is not None and self._graph.list_differences(current, reversal.latest)):
             return self._resolve_conflict(rid, f"{_name_writer(writer)} has changed it")
         links = self._list_bag_links(rid)
@@ -385,7 +389,8 @@ class _WritePlanner:
             self._expected.update(graph.find_ends(old).values())
 
     def _recover_link(self, link: LinkTask) -> None:
-        target, is_edge = self._records.get(link.target), self._graph.is_edge(link.target)
+        target = self._records.get(link.target)
+        is_edge = self._graph.is_edge(link.target)
         if link.vertex not in self._records:
             # Only a lightweight edge has no task of its own that reports the missing end.
             if not is_edge:
@@ -423,7 +428,8 @@ class _WritePlanner:
         # A record keeps its first note, and the others may only be consequences of a refusal.
         self._plan.notes[:0] = refusals
         for rid, action in self._actions.items():
-            before, after = self._live.get(rid), self._records.get(rid)
+            before = self._live.get(rid)
+            after = self._records.get(rid)
             if after is not None and (vertex := self._vertices.get(rid)) is not None:
                 after = replace(after, body=vertex.encode(self._get_old_vertex(rid)))
             if before is not None or after is not None:

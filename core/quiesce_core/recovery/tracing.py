@@ -220,7 +220,8 @@ class RecordTrace:
 
     def add_version(self, version: RawRecord | None, author: VersionAuthor, graph: GraphSchema) -> None:
         """Add a version. None: the record was deleted."""
-        previous, self.current = self.current, version
+        previous = self.current
+        self.current = version
         if self.first is None:
             if not author.is_selected:
                 return
@@ -235,7 +236,8 @@ class RecordTrace:
                 self._trace_fields(self.latest, version, author, graph)
             self.latest = version
         if author.is_selected or self.links:
-            old_links, new_links = count_links(previous, graph), count_links(version, graph)
+            old_links = count_links(previous, graph)
+            new_links = count_links(version, graph)
             for link in {link for link, _ in old_links.items() ^ new_links.items()}:
                 self._trace_link(link, old_links[link], new_links[link] - old_links[link], author)
 
@@ -268,7 +270,8 @@ class RecordTrace:
         else:
             differences = list(compare_fields(old, new, self.fields)) if self.fields else []
         if differences:
-            old_fields, new_fields = read_fields(old), read_fields(new)
+            old_fields = read_fields(old)
+            new_fields = read_fields(new)
             for name, _, _ in differences:
                 trace = self.fields.setdefault(name, _FieldTrace())
                 trace.add_change(old_fields.get(name), new_fields.get(name), author, is_covered=is_covered)
@@ -281,7 +284,9 @@ class RecordTrace:
 
         A task may have nothing to revert. The old bags of a vertex still tell the names and the order for its edges.
         """
-        existence, reverts, is_missing = self.existence.pending, self._collect_reverts(), self.current is None
+        existence = self.existence.pending
+        reverts = self._collect_reverts()
+        is_missing = self.current is None
         is_gone = (self.is_created or self.is_deleted_by_undo) and is_missing and existence is None
         if self.first is None or self.latest is None or is_gone:
             return None

@@ -61,7 +61,8 @@ async def undo_statement(
         ArchiveGap, DamagedObject: the later changes are not all known.
         UndoConflict, RecoveryContended, FailedAfterChange: as in `recover_part`.
     """
-    tracer, undo = _StatementTracer(point, request, attempt), request.undo.resolved
+    tracer = _StatementTracer(point, request, attempt)
+    undo = request.undo.resolved
     if undo.total.changes_schema:
         raise await asyncio.to_thread(tracer.explain_schema_change)
     source = await asyncio.to_thread(_open_old_database, point, undo.database_id)
@@ -139,7 +140,8 @@ class _StatementTracer:
 
     def explain_schema_change(self) -> NotApplied:
         """Return the error with the command that brings back what the statement has removed."""
-        name, statement_id = self._total.database, format_statement_id(self._total.id)
+        name = self._total.database
+        statement_id = format_statement_id(self._total.id)
         changes = [
             change.schema
             for change in _scan_ranges(self._selected_ranges)

@@ -82,7 +82,8 @@ def resolve_undo(
         resolved.later_ranges.extend(map(ChangeRange.to_message, chain.list_ranges(total.end)))
     undo.resolved.CopyFrom(resolved)
     request.point.CopyFrom(point)
-    request.database, request.snapshot_id = total.database, point.snapshot_id
+    request.database = total.database
+    request.snapshot_id = point.snapshot_id
 
 
 def is_of_user(undo: UndoSelection, user: str) -> bool:

@@ -138,7 +138,8 @@ class MutableVertex:
         for name, bag in self.bags.items():
             if name in self.stored_bags and bag == Counter(self.stored_bags[name]):
                 continue
-            unplaced, links = bag.copy(), []
+            unplaced = bag.copy()
+            links = []
             for link in model.stored_bags.get(name, ()):
                 if unplaced[link] > 0:
                     unplaced[link] -= 1

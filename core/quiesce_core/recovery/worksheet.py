@@ -391,7 +391,8 @@ def batch_items(
         size_bytes += measure_bytes(item)
         if len(batch) >= (max_count or RECOVERY_STEP_RECORDS) or size_bytes >= RECOVERY_STEP_BYTES:
             yield batch
-            batch, size_bytes = [], 0
+            batch = []
+            size_bytes = 0
     if batch:
         yield batch
 

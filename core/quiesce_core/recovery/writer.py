@@ -159,7 +159,8 @@ class PartWriter:
         batches = self._sheet.read_tasks()
         if self.has_begun:
             batches = (list(chain.from_iterable(groups)) for groups in self._sheet.read_needed_tasks())
-        done, total = 0, self._sheet.count_record_tasks()
+        done = 0
+        total = self._sheet.count_record_tasks()
         for tasks in batches:
             self._attempt.report_progress("compare", min(done, total), total)
             await self._draft_tasks(tasks)
@@ -207,10 +208,12 @@ class PartWriter:
         self._sheet.clear_draft(keep_notes=True)
         self.has_begun = True
         batches: Iterable[TaskGroups] = self._sheet.read_needed_tasks()
-        done, total = 0, self._sheet.count_needed()
+        done = 0
+        total = self._sheet.count_needed()
         if atomic and total:
             batches = [[[task for groups in batches for group in groups for task in group]]]
-        max_groups, failures = RECOVERY_STEP_RECORDS, 0
+        max_groups = RECOVERY_STEP_RECORDS
+        failures = 0
         for groups in map(list, batches):
             while step := groups[:max_groups]:
                 self._attempt.report_progress("write" if atomic else "write in several steps", done, total)
@@ -235,7 +238,8 @@ class PartWriter:
                 else:
                     del groups[: len(step)]
                     done += sum(map(len, step))
-                    max_groups, failures = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS), 0
+                    max_groups = min(max_groups + max_groups // 4 + 1, RECOVERY_STEP_RECORDS)
+                    failures = 0
 
     async def _write_tasks(self, tasks: list[PartTask], *, atomic: bool) -> None:
         await self._attempt.check_ownership()

@@ -226,7 +226,8 @@ def find_deleted_snapshots(objects: ObjectStore, snapshot_ids: Collection[str]) 
 
     The notes are read, because encryption does not keep an attacker from creating an object with the right name.
     """
-    tombstones, deleted_ids = open_tombstones(objects), set[str]()
+    tombstones = open_tombstones(objects)
+    deleted_ids = set[str]()
     for name, snapshot_id in tombstones.list_names():
         with contextlib.suppress(DamagedObject):
             if snapshot_id in snapshot_ids and tombstones.read(name) is not None:
@@ -279,7 +280,8 @@ def update_damaged_objects(
     """Record that `damaged_names` are damaged, and that `intact_names` are intact or no longer needed."""
     store = MarkerStore(objects, DamageNote, storage.DAMAGED)
     # Read the names first. So a note that another process writes now is not lost.
-    old_markers, old_damaged = store.list_names(), read_damaged_objects(objects)
+    old_markers = store.list_names()
+    old_damaged = read_damaged_objects(objects)
     new_damaged = old_damaged.union(damaged_names).difference(intact_names)
     if new_damaged == old_damaged:
         return

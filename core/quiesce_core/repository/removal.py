@@ -232,7 +232,8 @@ def _read_pin_expiry_ms(repository: Repository, pin_name: str) -> int | None:
 
 def list_active_pins(repository: Repository, now_ms: int, snapshot_id: str = "") -> list[StoredMarker[Pin]]:
     """Return the pins that hold now. A pin that cannot be read holds, too."""
-    pins, active_pins = markers.open_pins(repository.objects), []
+    pins = markers.open_pins(repository.objects)
+    active_pins = []
     for name, subject in pins.list_names(snapshot_id):
         try:
             stored_pin = pins.read(name)
@@ -279,7 +280,8 @@ def pin_while_reading(
     """
 
     def write_pin() -> str:
-        now_ms, owner = clock(), markers.describe_process()
+        now_ms = clock()
+        owner = markers.describe_process()
         until_ms = now_ms + READER_PIN_TTL_MS
         return pin_snapshot(repository, snapshot_id, reason, owner=owner, now_ms=now_ms, until_ms=until_ms)
 

@@ -578,10 +578,13 @@ def publish_snapshot(
     repository: Repository, manifest: Manifest, now_ms: int, on_locked: Callable[[], None] = lambda: None
 ) -> None:
     """Publish a snapshot atomically. `Repository.publish_manifest` describes the errors."""
-    objects, object_names = repository.objects, list(list_snapshot_objects(manifest))
-    name, data = storage.format_manifest_name(manifest.snapshot_id), encode_manifest(manifest)
+    objects = repository.objects
+    object_names = list(list_snapshot_objects(manifest))
+    name = storage.format_manifest_name(manifest.snapshot_id)
+    data = encode_manifest(manifest)
     # The beginning of this file explains the claim.
-    claims, writers = markers.open_claims(objects), markers.open_writers(objects)
+    claims = markers.open_claims(objects)
+    writers = markers.open_writers(objects)
     claim_name = claims.add(
         manifest.snapshot_id, markers.Claim(manifest.snapshot_id, markers.describe_process(), now_ms, object_names)
     )

@@ -86,7 +86,8 @@ def make_field_reader(fields: Sequence[str], opaque_fields: Container[str] = ())
     """
     fits_struct = len(fields) <= MAX_STRUCT_FIELDS and not any(map(_needs_generic_decoder, fields))
     decode_values = _make_struct_decoder(fields, Any) if fits_struct else None
-    max_commas, names = len(fields) + _MAX_FURTHER_VALUES, ("@class", *fields)
+    max_commas = len(fields) + _MAX_FURTHER_VALUES
+    names = ("@class", *fields)
     # Most classes never need it.
     get_splitter = cache(lambda: _make_struct_decoder(fields, Raw) if fits_struct else _make_generic_splitter(fields))
 

@@ -443,7 +443,8 @@ class _SchemaEditor:
         self.owners.update(dict.fromkeys(definition.cluster_ids, definition.name))
 
     def alter_property(self, change: AlterProperty) -> None:
-        definition, new_property = self._get_class(change.class_name), change.property
+        definition = self._get_class(change.class_name)
+        new_property = change.property
         problem = find_property_problem(self.message, definition, new_property)
         if problem:
             raise self.build_error(problem)

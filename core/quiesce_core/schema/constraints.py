@@ -150,7 +150,8 @@ def check_read_only_unchanged(
     """
     for constraint in constraints:
         if constraint.read_only:
-            old, new = old_values[index_by_name[constraint.name]], new_values[index_by_name[constraint.name]]
+            old = old_values[index_by_name[constraint.name]]
+            new = new_values[index_by_name[constraint.name]]
             # Different texts can have equal values, such as `[1.0]` and `[ 1.00 ]`.
             if old != new:
                 pay_for_respelling(constraint.name, b"".join(value for value in (old, new) if type(value) is Raw))

@@ -50,7 +50,8 @@ def check_pattern_steps(database: str, patterns: Iterable[str]) -> None:
     Raises:
         InvalidSchemaChange: they take more.
     """
-    total_steps, costliest = 0, (0, "")
+    total_steps = 0
+    costliest = (0, "")
     for text in dict.fromkeys(patterns):
         _, steps = _compile_cached(text, PATTERN_STEPS)
         total_steps += max(steps, _MIN_STEPS)

@@ -13,9 +13,11 @@ from quiesce.v1.databases_pb2 import (
 
 SYSTEM = "system"
 # The class of the policies, and the property that holds their names. A restore writes these documents, too.
-POLICY, POLICY_KEY = "Policy", "name"
+POLICY = "Policy"
+POLICY_KEY = "name"
 # The same for what the cluster remembers about its repositories.
-PROTECTION, PROTECTION_KEY = "Protection", "location"
+PROTECTION = "Protection"
+PROTECTION_KEY = "location"
 # A class without documents. A restore creates it only in a staging cluster.
 STAGING = "Staging"
 

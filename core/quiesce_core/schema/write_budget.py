@@ -46,21 +46,25 @@ _VALUE = 40
 _CONTAINER = 200
 _FRACTION = 300
 _COMPARED_VALUE = 1_000
-_LONG_NUMBER, _LONG_NUMBER_PART = b"0" * 64, 4_000
+_LONG_NUMBER = b"0" * 64
+_LONG_NUMBER_PART = 4_000
 _RESPELLING_FACTOR = 3
 _KEY = 3_500
 _KEY_FIELD = 1_000
 # In addition, because a key with several fields has no prepared encoder.
 _COMPOSITE_KEY_FIELD = 3_500
 # A unique key is looked up in the store. The price of an operation covers the first lookups.
-_UNIQUE_LOOKUP, _FREE_LOOKUPS = 8_000, 3
+_UNIQUE_LOOKUP = 8_000
+_FREE_LOOKUPS = 3
 _KEY_CHARACTER = 8
 _FOLDED_CHARACTER = 200
 _BASE64_CHARACTER = 30
 _KEY_DIGIT = 400
 # These key types are encoded digit by digit.
-_DECIMAL_KEY_FIELD, _DECIMAL_KEY_TYPES = 3_000, ("DECIMAL", "ANY")
-_LIST_ITEM, _MAP_ITEM = 300, 900
+_DECIMAL_KEY_FIELD = 3_000
+_DECIMAL_KEY_TYPES = ("DECIMAL", "ANY")
+_LIST_ITEM = 300
+_MAP_ITEM = 900
 _EXPECTED_KEY_FIELD = 15_000
 # A vertex or an edge that is searched for links or edited, in addition to the price of reading it.
 _GRAPH_RECORD = 15_000

@@ -403,7 +403,8 @@ class UserStream:
                 self._abort_stream(error)
         else:
             self._authorized_at_s = clock()
-            caller, previous_databases = CALLER.get(), self._caller.databases
+            caller = CALLER.get()
+            previous_databases = self._caller.databases
             # An empty set stands for all databases.
             if (
                 caller is not None
@@ -517,7 +518,8 @@ class MethodAccess:
 
     @contextmanager
     def _audit_call(self, audit: AuditTrail, request: Any, context: Context) -> Iterator[None]:
-        caller, is_stream = CALLER.get(), not isinstance(request, Message)
+        caller = CALLER.get()
+        is_stream = not isinstance(request, Message)
         # Now, because the handler may change the request, and a cancelled call has no address.
         entry = self._build_audit_entry(
             context, "" if caller is None else caller.name, None if is_stream else describe_request(request)
@@ -534,7 +536,8 @@ class MethodAccess:
         is_administrative = self._required_right not in _UNPRIVILEGED_RIGHTS or (
             caller is not None and RIGHT_USERS in caller.rights
         )
-        entry.result, failure = "CANCELLED", None
+        entry.result = "CANCELLED"
+        failure = None
         try:
             yield
             entry.result = "OK"

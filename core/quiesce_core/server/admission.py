@@ -391,7 +391,8 @@ def paginate(request: PagedRequest, items: Iterable[Item], get_name: Callable[[I
     remaining = iter(items)
     if request.page_token and all(get_name(item) != request.page_token for item in remaining):
         raise InvalidRequest(detail="`page_token` is not valid, or its item was deleted; request the first page again")
-    limit, size = get_max_response_bytes(request), 0
+    limit = get_max_response_bytes(request)
+    size = 0
     page_items: list[Item] = []
     for item in remaining:
         # Each item has a tag and a length of up to 5 bytes. The token may follow.

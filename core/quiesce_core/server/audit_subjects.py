@@ -25,14 +25,16 @@ _IGNORED_FIELDS = frozenset(
 )
 # The fields of these messages count as fields of the request.
 _UNWRAPPED_FIELDS = frozenset(("spec",))
-_MAX_VALUE_CHARACTERS, _MAX_SUBJECT_CHARACTERS = 1_000, 2_000
+_MAX_VALUE_CHARACTERS = 1_000
+_MAX_SUBJECT_CHARACTERS = 2_000
 # A field keeps at least this much, so that a long field cannot hide a later one.
 _MIN_VALUE_CHARACTERS = 100
 
 
 def describe_request(request: Message) -> dict[str, str]:
     """Return the subject of an entry. Its size and the time to compute it are bounded, whatever the request has."""
-    subject, characters_left = dict[str, str](), _MAX_SUBJECT_CHARACTERS
+    subject = dict[str, str]()
+    characters_left = _MAX_SUBJECT_CHARACTERS
     for field, value in _list_fields(request):
         limit = max(_MIN_VALUE_CHARACTERS, min(_MAX_VALUE_CHARACTERS, characters_left))
         text, is_complete = _join_parts(_format_field(field, value), limit)

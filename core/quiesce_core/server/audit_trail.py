@@ -26,10 +26,12 @@ from quiesce.text import clock_ms
 from quiesce.v1.audit_pb2 import AUDIT_CHAIN_ACCESS, AuditEntry
 
 # The results of entries that stand for calls without details.
-NOT_RECORDED, REFUSED = "NOT_RECORDED", "REFUSED"
+NOT_RECORDED = "NOT_RECORDED"
+REFUSED = "REFUSED"
 _REQUEST_BYTES = 64 << 10
 _MINUTE_MS = 60_000
-_POLL_S, _PAUSE_S = 5.0, 1.0
+_POLL_S = 5.0
+_PAUSE_S = 1.0
 # How long a daemon that stops tries to send the last entries.
 _SHUTDOWN_FLUSH_S = 1.0
 # A request is given up if the cluster refuses it for this long, because all later entries wait for it. A leader of an
@@ -93,7 +95,8 @@ class AuditTrail:
 
     def note_first_of_its_kind(self, entry: AuditEntry) -> bool:
         """Return whether a call needs an entry, because no equal call has got one within AUDIT_REPEAT_S."""
-        key, now_ms = _identify_kind(entry), self._now_ms()
+        key = _identify_kind(entry)
+        now_ms = self._now_ms()
         if key in self._recorded_ms and 0 <= now_ms - self._recorded_ms[key] < AUDIT_REPEAT_S * 1_000:
             return False
         self._recorded_ms.pop(key, None)
@@ -123,7 +126,8 @@ class AuditTrail:
     def pop_batch(self) -> list[AuditEntry]:
         """Remove and return the next entries to send."""
         self._enqueue(self._pop_due_refusals(self._now_ms() // _MINUTE_MS))
-        batch, batch_bytes = list[AuditEntry](), 0
+        batch = list[AuditEntry]()
+        batch_bytes = 0
         while self._entries and batch_bytes < _REQUEST_BYTES:
             batch.append(self._entries.popleft())
             batch_bytes += batch[-1].ByteSize()
@@ -139,7 +143,8 @@ class AuditTrail:
                 self._refusal_kinds -= Counter((str(key[0]),))
                 continue
             yield refusals.pending_entry
-            refusals.pending_entry, refusals.sent_minute = None, minute
+            refusals.pending_entry = None
+            refusals.sent_minute = minute
 
     async def run(self, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]) -> None:
         """Send the entries with `send`, in their order, until cancelled. Then send what is left, if that is fast."""
@@ -170,7 +175,8 @@ class AuditTrail:
     async def _send_with_retries(
         self, request: AppendAuditEntriesRequest, send: Callable[[AppendAuditEntriesRequest], Awaitable[object]]
     ) -> None:
-        started_s, has_warned = time.monotonic(), False
+        started_s = time.monotonic()
+        has_warned = False
         while True:
             try:
                 await send(request)

@@ -20,7 +20,9 @@ from quiesce.rpc import tls
 from quiesce.rpc.credentials import INSECURE_VARIABLE, Credentials, find_default_credentials, is_insecure_by_default
 
 # The files in the directory of a daemon, with the names that cert-manager for Kubernetes uses.
-AUTHORITY, CERTIFICATE, KEY = "ca.crt", "tls.crt", "tls.key"
+AUTHORITY = "ca.crt"
+CERTIFICATE = "tls.crt"
+KEY = "tls.key"
 CERTIFICATES_VARIABLE = "QUIESCE_CERTIFICATES"
 # The user for whom a child process of a coordinator works.
 ON_BEHALF_OF_VARIABLE = "QUIESCE_ON_BEHALF_OF"
@@ -65,7 +67,8 @@ class DaemonCertificate:
 
                 user = os.environ.get(ON_BEHALF_OF_VARIABLE, "")
                 token = sign_token(certificate, self.directory / KEY, on_behalf_of=user)
-                refresh_at_s, signed_mtime_ns = time.time() + _TOKEN_REFRESH_S, mtime_ns
+                refresh_at_s = time.time() + _TOKEN_REFRESH_S
+                signed_mtime_ns = mtime_ns
         except (FileUnusable, OSError) as error:
             if not token:
                 raise
@@ -89,7 +92,8 @@ class DaemonCertificate:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
         context.verify_mode = ssl.CERT_REQUIRED
         self.authorities.add_to_context(context, tls.read_file(self.authorities.path))
-        certificate, key = self.directory / CERTIFICATE, self.directory / KEY
+        certificate = self.directory / CERTIFICATE
+        key = self.directory / KEY
         try:
             context.load_cert_chain(certificate, key)
         except (OSError, ssl.SSLError) as error:

@@ -92,10 +92,8 @@ class LogInDelays:
 
     def _find_failures(self, source: LogInSource) -> tuple[dict[str, _Failures], str]:
         """Return the failures of a caller's clients, and the key of the source among them."""
-        by_client, forget_before_s = (
-            self._failures.get(_identify_caller(source), {}),
-            self._monotonic() - _FORGET_AFTER_S,
-        )
+        by_client = self._failures.get(_identify_caller(source), {})
+        forget_before_s = self._monotonic() - _FORGET_AFTER_S
         for client in [client for client, failures in by_client.items() if failures.allowed_at_s < forget_before_s]:
             del by_client[client]
         client = Principal.from_address(source.forwarded_host).name

@@ -49,7 +49,8 @@ class Latencies:
 
     def compute_quantile_us(self, quantile: float) -> int:
         """Return the latency in microseconds that a `quantile` of the calls did not exceed; 0 if there are no calls."""
-        rank, cumulative_calls = math.ceil(quantile * self.calls), 0
+        rank = math.ceil(quantile * self.calls)
+        cumulative_calls = 0
         for bound in sorted(self.counts):
             cumulative_calls += self.counts[bound]
             if cumulative_calls >= rank:
@@ -105,7 +106,8 @@ class RecentLatencies:
         self.last_call_s, second = now_s, int(now_s)
         if second != self._second:
             self._calls_by_second.append((self._second, sum(self._counts.values())))
-            self._second, self._counts = second, {}
+            self._second = second
+            self._counts = {}
             self._seconds.append((second, self._counts))
         bucket = find_bucket(int(seconds * 1e6))
         self._counts[bucket] = self._counts.get(bucket, 0) + calls
@@ -211,7 +213,8 @@ class MethodCounts:
         """
 
         async def measure_call(request: Any, context: Context) -> Any:
-            started_s, code = _clock(), OK
+            started_s = _clock()
+            code = OK
             _UNANSWERED_CALL.set(None if latencies is None else (latencies, started_s))
             try:
                 return await handler(request, context)

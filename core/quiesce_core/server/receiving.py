@@ -88,7 +88,8 @@ class RequestReader:
                 self._release(reading)
 
     async def _begin_reading(self, call: EvictableBlock, turns: _Turns) -> _Reading:
-        loop, principal = asyncio.get_running_loop(), call.slot.principal
+        loop = asyncio.get_running_loop()
+        principal = call.slot.principal
         deadline_s = loop.time() + SLOT_TIMEOUT_S
         if turns.call_count <= RECEIVE_SLOTS_PER_CONNECTION:
             # This does not wait, and a timeout is expensive.
@@ -125,7 +126,8 @@ class RequestReader:
     def _detect_late_requests(self) -> None:
         """Find the requests that take long, and look again when the next one would."""
         loop = asyncio.get_running_loop()
-        now_s, self._timer = loop.time(), None
+        now_s = loop.time()
+        self._timer = None
         self._turns = {connection: turns for connection, turns in self._turns.items() if turns.call_count}
         if overdue := [reading for reading in self._readings if reading.started_s + LATE_AFTER_S <= now_s]:
             # If the loop was busy all the time, they may have arrived. Their readers must get the chance to run first.
@@ -145,7 +147,8 @@ class RequestReader:
 
     def _move_to_late_pool(self, reading: _Reading) -> None:
         """Give a request more time. If too many are late, this one or another one ends."""
-        principal, connection = reading.call.slot.principal, reading.call.slot.connection
+        principal = reading.call.slot.principal
+        connection = reading.call.slot.connection
 
         def evict() -> None:
             reading.call.interrupt(self.late.build_error(principal))

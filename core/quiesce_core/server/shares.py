@@ -138,7 +138,9 @@ class EvictableBlock:
         return self
 
     def __exit__(self, error_type: type[BaseException] | None, *_: object) -> None:
-        task, self._task, self.slot.evict = self._task, None, None
+        task = self._task
+        self._task = None
+        self.slot.evict = None
         # If the task was also cancelled for another reason, that cancellation continues.
         if self._error is not None and task and not task.uncancel() and error_type is asyncio.CancelledError:
             raise self._error from None
@@ -246,7 +248,8 @@ class Pool:
 
     def has_share(self, principal: Principal, amount: int = 1) -> bool:
         """Return whether a principal may take `amount` more, without an eviction."""
-        caller_class, used = principal.caller_class, self.used_by_class
+        caller_class = principal.caller_class
+        used = self.used_by_class
         free = self.capacity - self.used
         if caller_class < _DAEMON and used[_DAEMON] < self._daemon_reserve:
             free -= self._daemon_reserve - used[_DAEMON]
@@ -274,7 +277,8 @@ class Pool:
 
     def set_amount(self, slot: Slot, amount: int) -> None:
         """Change the size of a slot, without a check: for work that was admitted before."""
-        change, principal = amount - slot.amount, slot.principal
+        change = amount - slot.amount
+        principal = slot.principal
         if not change:
             return
         slot.amount = amount

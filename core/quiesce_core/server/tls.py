@@ -76,7 +76,8 @@ def create_server_credentials() -> grpc.ServerCredentials | None:
     def read_key_and_certificate() -> tuple[bytes, bytes]:
         return read_file(directory / KEY), read_file(directory / CERTIFICATE)
 
-    active_pair, last_handshake_s = read_key_and_certificate(), 0.0
+    active_pair = read_key_and_certificate()
+    last_handshake_s = 0.0
 
     def reload_if_changed() -> grpc.ServerCertificateConfiguration | None:
         """Called for each new connection, by one thread of gRPC at a time. None: continue with the latest certificate.

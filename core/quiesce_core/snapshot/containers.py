@@ -44,7 +44,8 @@ _DELTA_ID_PREFIX = b"QDL\x01"
 _SIGNATURE_ID_PREFIX = b"QSI\x01"
 _DELTA_MAGIC = b"QDR\x01"
 # For each position of a page, a signature has a version and a hash, and a delta has a flag.
-_SIGNATURE_BYTES, _DELTA_FLAG_BYTES = 1024 * (4 + 3), 1024
+_SIGNATURE_BYTES = 1024 * (4 + 3)
+_DELTA_FLAG_BYTES = 1024
 _ENTRY = struct.Struct(">32sIII")
 # BLAKE3 of the entries, number of entries, magic.
 _TAIL = struct.Struct(">32sI4s")
@@ -278,7 +279,8 @@ def unseal_json(data: bytes) -> dict[str, Any]:
     Raises:
         MalformedObject: the checksum does not match, or the content is not a JSON object.
     """
-    start, end = len(_PREFIX), len(_PREFIX) + _CHECKSUM_DIGITS
+    start = len(_PREFIX)
+    end = len(_PREFIX) + _CHECKSUM_DIGITS
     if data[:start] != _PREFIX or len(data) < end:
         raise MalformedObject("it does not begin with a checksum")
     if blake3(_PREFIX + _ZEROS + data[end:]).hexdigest().encode() != data[start:end]:

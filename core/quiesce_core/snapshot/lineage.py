@@ -193,7 +193,8 @@ def _format_lineage_choices(
     manifests: Sequence[Manifest], current_manifests: Sequence[Manifest], abandoned_ids: Collection[str]
 ) -> str:
     """Return what a user can type to get the newest snapshot of each lineage. `current_manifests` is in log order."""
-    reused_ids, choices = _find_reused_cluster_ids(current_manifests), []
+    reused_ids = _find_reused_cluster_ids(current_manifests)
+    choices = []
     for cluster_id, last in {manifest.cluster_id: manifest for manifest in current_manifests}.items():
         name = last.cluster_name
         if cluster_id in reused_ids:

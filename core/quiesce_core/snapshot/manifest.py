@@ -47,7 +47,8 @@ def build_snapshot_id(time_ms: int, random_bits: int) -> str:
 
 
 # Only a snapshot with deltas has a format above 1.
-FORMAT_VERSION, FORMAT_WITH_DELTAS = 1, 3
+FORMAT_VERSION = 1
+FORMAT_WITH_DELTAS = 3
 # Format 2 has an older kind of delta, and is only read.
 _READABLE_FORMATS = (FORMAT_VERSION, 2, FORMAT_WITH_DELTAS)
 # In a manifest that only describes a state, and is never published.

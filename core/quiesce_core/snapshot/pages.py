@@ -73,7 +73,8 @@ def replace_versions(raw: bytes, version: int) -> bytes:
 _FORMAT = "quiesce-database/1"
 _FORMAT_WITH_ALLOCATION = "quiesce-database/2"
 # The largest `float` of protobuf, and the text that ProtoJSON writes for it. Its parser refuses this text.
-_MAX_FLOAT, _MAX_FLOAT_ROUNDED = float.fromhex("0x1.fffffep127"), 3.4028235e38
+_MAX_FLOAT = float.fromhex("0x1.fffffep127")
+_MAX_FLOAT_ROUNDED = 3.4028235e38
 # A longer page is split into several segments. This happens if an import has preserved many sections.
 _SEGMENT_BYTES = 4 << 20
 # A definition has at most 8 MiB (`DEFINITION_BYTES` in quiesce.limits). As JSON it can take seven times as much.
@@ -223,7 +224,8 @@ GUARANTEED_TABLE_ROWS = 3_000_000
 # LZ4 cannot compress anything by a larger factor.
 _MAX_LZ4_RATIO = 256
 CHECKSUM_BYTES = 16
-_TABLE_MAGIC, _TABLE_WITH_DELTAS_MAGIC = b"QPT\x01", b"QPT\x02"
+_TABLE_MAGIC = b"QPT\x01"
+_TABLE_WITH_DELTAS_MAGIC = b"QPT\x02"
 _SKIPPABLE_FRAME = struct.Struct("<II")
 _SKIPPABLE_MAGIC = 0x184D2A50
 
@@ -332,7 +334,8 @@ def _validate_table(table: PageTable) -> None:
         raise MalformedObject("the packs of a page table are not distinct digests")
     if any(a.sort_key >= b.sort_key for a, b in pairwise(table.rows)):
         raise MalformedObject("the rows of a page table are not in order")
-    databases, packs = len(names), len(table.packs)
+    databases = len(names)
+    packs = len(table.packs)
     for row in table.rows:
         for frame in row.frames:
             if not 0 <= row.database < databases or not 0 <= frame.pack < packs or len(frame.digest) != 32:

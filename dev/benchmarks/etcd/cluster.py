@@ -37,7 +37,8 @@ class EtcdCluster:
         ports = free_ports(2 * size)
         self._directory = directory
         self._snapshot = snapshot
-        self._client_ports, self._peer_ports = ports[:size], ports[size:]
+        self._client_ports = ports[:size]
+        self._peer_ports = ports[size:]
         self._processes: list[subprocess.Popen[bytes]] = []
 
     @property

@@ -147,7 +147,9 @@ class BatchExecutor:
 
         `kind` is `write`, `get` or `lookup`. It is empty for a part without a request.
         """
-        started_s, counts_latency, response = time.monotonic(), True, CombineResponse()
+        started_s = time.monotonic()
+        counts_latency = True
+        response = CombineResponse()
         try:
             await handler(requests, response, limit_bytes, context)
         except Exception as error:  # noqa: BLE001  the others of the call must get their answers

@@ -61,7 +61,8 @@ class CallGrouper:
             self._quiet_polls += 1
             loop.call_later(_POLL_INTERVAL_S, self._release_group_if_complete, deadline_s)
             return
-        group, self._group = self._group, []
+        group = self._group
+        self._group = []
         if len(group) == 1 and not self._running_calls:
             # The call has waited in vain, so the load is over.
             self._grouping_until_s = 0.0

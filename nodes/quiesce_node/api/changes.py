@@ -218,9 +218,11 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         end = self._state.store.state.position
         if after is not None and after.log_index > end.log_index:
             raise InvalidRequest(detail=f"a watch cannot begin after position {after}, because the log ends at {end}")
-        position, max_bytes = after or end, 0
+        position = after or end
+        max_bytes = 0
         confirm_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
-        send_at_s, poll_interval_s = 0.0, _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
+        send_at_s = 0.0
+        poll_interval_s = _POLL_INTERVAL_S if request.database else _ARCHIVER_POLL_INTERVAL_S
         while True:
             self._check_not_replaced(request, position)
             step = await self._send_next_answer(request, context, position, max_bytes, time.monotonic() >= send_at_s)
@@ -228,7 +230,8 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
                 send_at_s = time.monotonic() + _PROGRESS_INTERVAL_S
             if step.is_database_gone:
                 raise UnknownDatabase(database=request.database)
-            position, max_bytes = step.position, _READ_BYTES
+            position = step.position
+            max_bytes = _READ_BYTES
             if step.is_at_end:
                 await self._wait_for_change(position, send_at_s, poll_interval_s)
             if time.monotonic() >= confirm_at_s:
@@ -271,7 +274,8 @@ class ChangesService(changes_pb2_grpc.ChangesServicer, change_log_pb2_grpc.Chang
         slot = self._large_answers.try_acquire(PRINCIPAL.get()) if is_limited else None
         if is_limited and slot is None:
             # Wait without the answer in memory, and show the client that this node is alive.
-            answer, step = WatchResponse(token=token.to_message()).SerializeToString(), _WatchStep(after)
+            answer = WatchResponse(token=token.to_message()).SerializeToString()
+            step = _WatchStep(after)
             await asyncio.sleep(_PROGRESS_INTERVAL_S)
         with slot or contextlib.nullcontext():
             for message in split_into_fragments(answer, get_max_response_bytes(request)):

@@ -80,7 +80,8 @@ class NodeService(
         """Return the node's status."""
         status = self.consensus.get_status()
         with self.state.store.open_view() as view:
-            lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
+            lease = view.get_lease()
+            log_time_ms = view.get_log_time_ms()
         return node_pb2.NodeStatus(
             node_id=self.identity.node_id,
             cluster_id=self.identity.cluster_id,
@@ -255,7 +256,8 @@ class NodeService(
     ) -> node_pb2.ReleaseSpaceResponse:
         """End the views and remove the checkpoints that hold space."""
         self.calls.check_cluster_id(context)
-        reads, checkpoints = self.compactor.find_holding_reads(), self.compactor.find_holding_checkpoints()
+        reads = self.compactor.find_holding_reads()
+        checkpoints = self.compactor.find_holding_checkpoints()
         for read in reads:
             read.cancel("an administrator has ended this read, because it held disk space")
         for holder in checkpoints.values():
@@ -323,7 +325,8 @@ class NodeService(
         deadline = loop.time() + timeout_s
         while True:
             with self.state.store.open_view() as view:
-                lease, log_time_ms = view.get_lease(), view.get_log_time_ms()
+                lease = view.get_lease()
+                log_time_ms = view.get_log_time_ms()
             try:
                 check_can_drain(
                     node_id,
@@ -345,7 +348,8 @@ class NodeService(
 
 def build_node_metrics(status: NodeStatus) -> list[Metric]:
     """Return a node's status as metrics."""
-    disk, scrub = status.disk, status.scrub
+    disk = status.disk
+    scrub = status.scrub
     is_drained = status.HasField("lease") and status.lease.node_id == status.node_id and not status.lease.keep_serving
     metrics = [
         build_gauge("build_info", "Always 1. The label is the version.", [((status.version,), 1)], ["version"]),

@@ -319,7 +319,9 @@ def generate_scan_responses(
     opening = records_pb2.ScanResponse(index=view.index, watch_token=watch_token)
     opening.database.CopyFrom(strip_definition_if_too_large(database, limit - opening.ByteSize() - _FIELD_BYTES))
     parts = [opening.SerializeToString()]
-    first, count, size = True, 0, len(parts[0])
+    first = True
+    count = 0
+    size = len(parts[0])
     if size > limit:
         raise reasons.max_response_bytes_exceeded(limit=limit)
     for records, encoded in _split_oversized_batches(
@@ -327,12 +329,19 @@ def generate_scan_responses(
     ):
         if size + len(encoded) > limit:
             yield b"".join(parts)
-            parts, first, count, size = [header], False, 0, len(header)
+            parts = [header]
+            first = False
+            count = 0
+            size = len(header)
         parts.append(encoded)
-        count, size = count + records, size + len(encoded)
+        count = count + records
+        size = size + len(encoded)
         if count >= SCAN_RESPONSE_RECORDS or size >= SCAN_RESPONSE_BYTES:
             yield b"".join(parts)
-            parts, first, count, size = [header], False, 0, len(header)
+            parts = [header]
+            first = False
+            count = 0
+            size = len(header)
     if count or first:
         yield b"".join(parts)
 
@@ -379,7 +388,8 @@ def generate_index_scan_responses(
         size += len(entry.key) + 16
         if size >= SCAN_RESPONSE_BYTES:
             yield message
-            message, size = records_pb2.ScanIndexResponse(index=index), 0
+            message = records_pb2.ScanIndexResponse(index=index)
+            size = 0
     yield message
 
 

@@ -54,7 +54,8 @@ _TOKEN_ID_CHARACTERS = 16
 LOG_IN_TTL_MS = 7 * 24 * 3_600_000
 _MAX_CHANGE_ATTEMPTS = 5
 # The parameters that RFC 9106 recommends for little memory: 64 MiB and three passes.
-_MEMORY_KIB, _PASSES = 64 << 10, 3
+_MEMORY_KIB = 64 << 10
+_PASSES = 3
 # Seconds for which a log-in waits until its password is hashed.
 _HASH_WAIT_S = 10.0
 # If this node does not know a token, it may be new, and the node asks the leader.
@@ -203,7 +204,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
 
     async def SetPassword(self, request: users_pb2.SetPasswordRequest, context: Context) -> User:
         """Change a password, and end all tokens of the user."""
-        caller, verified_account = CALLER.get(), None
+        caller = CALLER.get()
+        verified_account = None
         if caller is not None and caller.name == request.name:
             verified_account = self._state.store.state.accounts.get(request.name)
             if verified_account is None or not verified_account.password_hash:
@@ -254,12 +256,15 @@ class UsersService(users_pb2_grpc.UsersServicer):
         self, request: users_pb2.RevokeTokensRequest, context: Context
     ) -> users_pb2.RevokeTokensResponse:
         """End tokens."""
-        caller, name, revoked_id = CALLER.get(), request.user, request.id
+        caller = CALLER.get()
+        name = request.user
+        revoked_id = request.id
         if not name:
             if caller is None:
                 raise InvalidRequest(detail="the call has no token that could end")
             presented = dict(context.invocation_metadata() or ())[AUTHORIZATION]
-            name, revoked_id = caller.name, hash_token(str(presented).removeprefix(BEARER))
+            name = caller.name
+            revoked_id = hash_token(str(presented).removeprefix(BEARER))
         elif caller is not None and caller.name != name:
             caller.require_right(RIGHT_USERS)
 
@@ -278,7 +283,8 @@ class UsersService(users_pb2_grpc.UsersServicer):
     async def _add_token(
         self, context: Context, name: str, description: str, ttl_ms: int, *, verified_account: Account | None
     ) -> Token:
-        token, now_ms = secrets.token_urlsafe(32), clock_ms()
+        token = secrets.token_urlsafe(32)
+        now_ms = clock_ms()
         info = TokenInfo(
             id=hash_token(token),
             description=description,

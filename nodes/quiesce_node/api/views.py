@@ -117,7 +117,9 @@ class ViewProvider:
         Raises:
             SessionExpired: another user has opened it, or may open it before the write is applied.
         """
-        caller, session_id, state = CALLER.get(), request.session_id, self._state
+        caller = CALLER.get()
+        session_id = request.session_id
+        state = self._state
         if caller is None or not session_id:
             return
         # In this order, because the applier's thread may open the session in between.
@@ -213,18 +215,21 @@ class ReadScheduler:
             NodeOverloaded: the principal got no thread.
         """
         slot = await self._thread_slots.wait_and_acquire(PRINCIPAL.get(), _THREAD_TIMEOUT_S)
-        loop, future = asyncio.get_running_loop(), self._threads.submit(work)
+        loop = asyncio.get_running_loop()
+        future = self._threads.submit(work)
         future.add_done_callback(lambda _: loop.call_soon_threadsafe(slot.release))
         return future
 
     @contextlib.asynccontextmanager
     async def run_inline(self, view: StoreView, requests: int = 1) -> AsyncIterator[None]:
         """Wait for the principal's turn on the event loop, and limit the time of the view. The block must not await."""
-        principal, clock = PRINCIPAL.get(), asyncio.get_running_loop().time
+        principal = PRINCIPAL.get()
+        clock = asyncio.get_running_loop().time
         if self._paid_at_s[principal] > clock() + _INLINE_S:
             async with self._turns[principal]:
                 await asyncio.sleep(self._paid_at_s[principal] - clock())
-        started_at_s, thread_started_s = clock(), time.thread_time()
+        started_at_s = clock()
+        thread_started_s = time.thread_time()
         view.limit_time(_INLINE_S)
         try:
             yield

@@ -86,7 +86,8 @@ class Compactor:
 
     def limit_compactions(self) -> None:
         """Tell the watermark what the largest compaction needs. Pause compactions while it does not fit. Blocking."""
-        engine, watermark = self._store.engine, self._watermark
+        engine = self._store.engine
+        watermark = self._watermark
         is_ample = not watermark.reserve or watermark.free > watermark.reserve + _AMPLE_BYTES
         tables = [] if is_ample else [engine.list_tables(family) for family in FAMILIES]
         if tables != self._estimated_tables:
@@ -104,7 +105,8 @@ class Compactor:
 
     def adjust_ballast(self) -> None:
         """Remove the ballast file if the node needs its space, and create it if there is enough again. Blocking."""
-        watermark, ballast = self._watermark, self.ballast
+        watermark = self._watermark
+        ballast = self.ballast
         missing_bytes = ballast.target_bytes - ballast.size_bytes
         if self.lacks_space or watermark.needs_ballast:
             # A running compaction could take this space too, and leave none for the next start.
@@ -142,7 +144,8 @@ class Compactor:
 
     def find_holding_reads(self) -> dict[ReadCall, SpaceHolder]:
         """Return the scans and views that keep dropped data on the disk, or any old tables on a full disk."""
-        now_s, held_bytes = time.monotonic(), self._view_bytes + self.dropped_bytes
+        now_s = time.monotonic()
+        held_bytes = self._view_bytes + self.dropped_bytes
         return {
             read: SpaceHolder(kind=SpaceHolder.KIND_VIEW, name=read.peer, age_ms=int(age_s * 1000), bytes=held_bytes)
             for read, started_s in self._scans.items()
@@ -179,11 +182,14 @@ class Compactor:
     def _collect_dropped_ranges(self, engine: Engine) -> None:
         if engine is not self._engine:
             # The tables tell what an earlier process, or the sender of this store, has not compacted.
-            self._engine, self._dropped, self.lacks_space = engine, {}, False
+            self._engine = engine
+            self._dropped = {}
+            self.lacks_space = False
             self._add_leftover_ranges(engine)
         while engine.deleted_ranges:
             key_range, sequence = engine.deleted_ranges.popleft()
-            self._dropped[key_range], self._needs_flush = sequence, True
+            self._dropped[key_range] = sequence
+            self._needs_flush = True
 
     def _add_leftover_ranges(self, engine: Engine) -> None:
         state = self._store.state
@@ -202,7 +208,9 @@ class Compactor:
         )
         if table_bytes + engine.measure_memtable_bytes() < _MIN_BYTES:
             # RocksDB's own compactions free that in time.
-            self._dropped, self._needs_flush, self.lacks_space = {}, False, False
+            self._dropped = {}
+            self._needs_flush = False
+            self.lacks_space = False
             return
         if self._needs_flush:
             if not self._check_free_space(engine.measure_memtable_bytes()):

@@ -23,7 +23,8 @@ from quiesce_node.raft.peers import DiskState
 from quiesce_node.serving.control import ServingControl
 from quiesce_node.serving.leadership import NodeLeadership
 
-_SLOW_INTERVAL_S, _FAST_INTERVAL_S = 1.0, 0.1
+_SLOW_INTERVAL_S = 1.0
+_FAST_INTERVAL_S = 0.1
 # Closer to its threshold than this, the disk is measured at the fast interval.
 _NEAR_BYTES = 1 << 30
 _CONSENSUS_TIMEOUT_S = 2.0
@@ -102,7 +103,8 @@ class FreeSpaceMonitor:
 
     def exchange_disk_state(self) -> None:
         """Report the state of this disk to the other nodes, and apply what they have reported."""
-        watermark, dropped_databases = self._watermark, self._count_dropped_databases()
+        watermark = self._watermark
+        dropped_databases = self._count_dropped_databases()
         disks = self._consensus.peers.get_voter_disk_states()
         self._full_majority = self._describe_full_majority({node for node in disks if disks[node].disk_full})
         self._exhausted_majority = self._describe_full_majority(
@@ -124,7 +126,8 @@ class FreeSpaceMonitor:
         watermark.may_use_reserve = leader.refuses_writes or watermark.awaits_drop
 
     async def _monitor_disk(self) -> None:
-        watermark, was_full = self._watermark, False
+        watermark = self._watermark
+        was_full = False
         while True:
             await asyncio.to_thread(self._measure_disk)
             if watermark.full != was_full:

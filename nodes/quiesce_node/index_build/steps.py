@@ -24,7 +24,8 @@ from quiesce_node.store.metadata import load_state
 
 def report_build_steps(task: Path, parent: Parent[BuildIndex]) -> None:
     """The function of the child: report the steps of all indexes that are being built in the checkpoint `task`."""
-    engine, acknowledgements = Engine(task, read_only=True, strict_wal=True), parent.iter_orders(bool)
+    engine = Engine(task, read_only=True, strict_wal=True)
+    acknowledgements = parent.iter_orders(bool)
     reader = SnapshotReader(engine)
     for schema, definition in load_state(engine).list_index_builds():
         for step in iter_build_steps(reader, schema, definition, task.parent):
@@ -46,7 +47,9 @@ def iter_build_steps(
     Raises:
         DamagedStore, DiskFailed, OSError: the store cannot be read, or `directory` takes no temporary file.
     """
-    index, record_count, entry_count = plan_index(schema.id, definition), 0, 0
+    index = plan_index(schema.id, definition)
+    record_count = 0
+    entry_count = 0
     build_step = partial(BuildIndex, database_id=schema.id, index_id=index.id)
     try:
         with closing(IndexSorter(directory)) as sorter:

@@ -329,8 +329,10 @@ class BootstrapResponder:
 
     async def handle_bootstrap_request(self, call: IncomingCall) -> MeetResponse:
         """Answer whether this node takes part. If it does not, the answer is recorded before it is sent."""
-        identity, initial_members = self._identity, sorted(self._identity.members)
-        caller, request = call.caller, await call.read_request(MeetRequest)
+        identity = self._identity
+        initial_members = sorted(self._identity.members)
+        caller = call.caller
+        request = await call.read_request(MeetRequest)
         if caller.cluster_id != identity.lineage.name:
             raise WrongCluster(actual=identity.lineage.name, expected=caller.cluster_id)
         if sorted(request.initial_member_ids) != initial_members:

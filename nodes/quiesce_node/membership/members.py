@@ -57,12 +57,15 @@ class ClusterMembers:
 
     def build_member_list(self) -> node_pb2.MemberList:
         """Return the members of the cluster. The leader adds the progress of each."""
-        current, addresses = self._state.membership, self._consensus.peers.members
+        current = self._state.membership
+        addresses = self._consensus.peers.members
         progress = self._leadership.get_member_progress()
         if current is None:
-            learners, ids = set[int](), sorted(addresses)
+            learners = set[int]()
+            ids = sorted(addresses)
         else:
-            learners, ids = set(membership.list_learner_ids(current)), [node.node_id for node in current.nodes]
+            learners = set(membership.list_learner_ids(current))
+            ids = [node.node_id for node in current.nodes]
             # Consensus learns of a new member a moment after the state. A joining node needs its address at once.
             addresses = {node.node_id: node.address for node in current.nodes} | dict(addresses)
         members = []
@@ -72,7 +75,8 @@ class ClusterMembers:
             if node in progress:
                 member.match_index, member.active = progress[node].match, progress[node].active
             if node == self._node_id:
-                member.backup_priority, member.nobackup = self._backup_priority, self._nobackup
+                member.backup_priority = self._backup_priority
+                member.nobackup = self._nobackup
             members.append(member)
         store_state = self._state.store.state
         replication = store_state.replication
@@ -212,7 +216,8 @@ class ClusterMembers:
     async def raise_level_when_supported(self) -> None:
         """Raise the level of the cluster as soon as all members support it, while this node is the leader."""
         while True:
-            current, current_level = self._state.membership, self._state.level
+            current = self._state.membership
+            current_level = self._state.level
             if current is not None and self._consensus.is_leader:
                 supported = self._consensus.peers.get_supported_levels()
                 level = compute_next_level(current_level, [node.node_id for node in current.nodes], supported)

@@ -107,7 +107,8 @@ def check_data_directory(
 
 
 def _check_store(data: DataDirectory, result: DirectoryCheckResult, progress: Progress) -> StoreState | None:
-    findings, directory = result.findings, None
+    findings = result.findings
+    directory = None
     with findings.collect_errors(data.store):
         directory = find_current_directory(data.store)
     if directory is None or not directory.exists():
@@ -121,7 +122,8 @@ def _check_store(data: DataDirectory, result: DirectoryCheckResult, progress: Pr
         check_wal(directory, findings, whole=False)
     state = _check_store_content(directory, result, result.content, whole=False, progress=progress)
     if state is not None:
-        result.applied, result.membership = state.applied, state.membership
+        result.applied = state.applied
+        result.membership = state.membership
     return state
 
 
@@ -213,7 +215,8 @@ def _report_leftover_files(data: DataDirectory, findings: Findings) -> None:
 
 
 def _check_log_matches_store(recovered: RecoveredLog, state: StoreState, store: Path, findings: Findings) -> None:
-    hard_state, last = recovered.log.state.hard_state, recovered.last_position
+    hard_state = recovered.log.state.hard_state
+    last = recovered.last_position
     with findings.collect_errors(store):
         index = align_log_with_store(recovered, state.applied, str(store))
         if index > last.index:

@@ -36,7 +36,8 @@ AddFinding = Callable[[str, str], None]
 _KINDS = (RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB)
 _PROGRESS_EVERY = 4096
 # The entries of a record with so many keys are remembered, in about 20 MiB for all records.
-_MANY_KEYS, _MAX_PROVEN_ENTRIES = 64, 1 << 18
+_MANY_KEYS = 64
+_MAX_PROVEN_ENTRIES = 1 << 18
 _STATE_KEYS = (
     keys.APPLIED, keys.CLOCK, keys.LEASE, keys.MEMBERSHIP, keys.LEVEL, keys.FORMAT, keys.NEXT_DATABASE, keys.AUDIT,
     keys.DIVERGED, keys.CHANGE_LOG, keys.REPLICATION,
@@ -97,7 +98,8 @@ class ContentCheck:
         }
         # The ranges leave no gap, so they also have the keys that belong to no record cluster.
         for end in sorted(end for end in {*ends, _END_KEY} if end > begin):
-            self._meta, self._pages = _MetaContents(), {}
+            self._meta = _MetaContents()
+            self._pages = {}
             for prefix in (keys.COUNTERS_PREFIX, keys.CHECKSUM_PREFIX):
                 self._read_meta(prefix + begin, prefix + end)
             self._check_pages(begin, end)
@@ -124,7 +126,8 @@ class ContentCheck:
                 self._add_finding(f"meta key {key.hex()}", str(error))
 
     def _parse_meta_entry(self, key: bytes, value: bytes) -> None:
-        meta, kind = self._meta, key[:1]
+        meta = self._meta
+        kind = key[:1]
         if key in _STATE_KEYS:
             # Already read as part of the state.
             return
@@ -209,9 +212,11 @@ class ContentCheck:
                 continue
             if (database, cluster) != current_cluster:
                 self._check_cluster_counters(current_cluster, count, last_position)
-                current_cluster, count = (database, cluster), 0
+                current_cluster = (database, cluster)
+                count = 0
                 self._check_cluster_in_schema(database, cluster)
-            count, last_position = count + 1, position
+            count = count + 1
+            last_position = position
             hash_sums[database, cluster] += record_hash(position, value)
             self._check_record(database, cluster, position, value, sums_entries=sums_entries)
             self.counts.records += 1
@@ -350,7 +355,8 @@ class IndexCheck:
         """
         actual: dict[IdPair, _EntryChecksum] = {}
         total = 0
-        maintained, building = self._maintained, self._building
+        maintained = self._maintained
+        building = self._building
         for key, value in self._engine.scan(INDEXES, b"", _END_KEY):
             total += 1
             if total % _PROGRESS_EVERY == 0:
@@ -446,7 +452,8 @@ class IndexCheck:
         """Yield index, keys and value of the entries that a document must have. Raises InvalidDocument."""
         assert plan.read_fields is not None  # noqa: S101 - a plan with indexes reads their fields
         values = plan.read_fields(body)[1]
-        rid, rid_text = ENTRY_RID.pack(cluster, position), keys.format_rid(cluster, position)
+        rid = ENTRY_RID.pack(cluster, position)
+        rid_text = keys.format_rid(cluster, position)
         for index in plan.indexes:
             # A record need not fit an index that is being built. The build fails when it reaches the record.
             if (database, index.id) in self._maintained:

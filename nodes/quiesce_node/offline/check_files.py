@@ -248,7 +248,9 @@ class LogCheckResult:
 
 def check_raft_log(directory: Path, findings: Findings) -> tuple[LogCheckResult, RecoveredLog | None]:
     """Check a log. Return the results, and the recovered log if it is not damaged. The caller must close that log."""
-    result, disk, count_before = LogCheckResult(), ReadOnlyDisk(), findings.count
+    result = LogCheckResult()
+    disk = ReadOnlyDisk()
+    count_before = findings.count
     with findings.collect_errors(directory):
         paths = disk.list(directory, ".log")
         for path in paths:
@@ -292,7 +294,8 @@ def _decode_log_records(path: Path, segment: ParsedSegment, result: LogCheckResu
 
 def _recover_and_check_log(directory: Path, disk: Disk, result: LogCheckResult, findings: Findings) -> RecoveredLog:
     recovered = recover_log(directory, disk=disk)
-    state, last = recovered.log.state, recovered.last_position
+    state = recovered.log.state
+    last = recovered.last_position
     result.last = last.index, last.term
     result.base = state.base.index, state.base.term
     result.term, result.vote, result.commit = state.hard_state
@@ -306,7 +309,8 @@ def _recover_and_check_log(directory: Path, disk: Disk, result: LogCheckResult, 
 
 def read_entries_after(recovered: RecoveredLog, index: int) -> list[CommittedEntry]:
     """Return the entries of a log after `index`, whether they are committed or not."""
-    state, last = recovered.log.state, recovered.last_position
+    state = recovered.log.state
+    last = recovered.last_position
     if index == last.index:
         return []
     # This core only decodes entries. It never takes part in a cluster.

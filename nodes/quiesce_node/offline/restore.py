@@ -230,8 +230,10 @@ def load_store(
 
     Raises what `restore_node` raises.
     """
-    snapshot, manifest = load.point.snapshot, load.manifest
-    index, term = manifest.log_position.index + INDEX_STEP, manifest.log_position.term + 1
+    snapshot = load.point.snapshot
+    manifest = load.manifest
+    index = manifest.log_position.index + INDEX_STEP
+    term = manifest.log_position.term + 1
     load.progress.node_id = node_id
     accounts = load.accounts if with_users else []
     max_workers = workers or min(count_usable_cores(), _MAX_DEFAULT_WORKERS)
@@ -392,17 +394,20 @@ class SnapshotLoad:
 
     def report_index_progress(self, entry_count: int) -> None:
         """Report how many index entries were built."""
-        self.progress.step, self.progress.index_entries = RestoreStep.RESTORE_STEP_INDEX, entry_count
+        self.progress.step = RestoreStep.RESTORE_STEP_INDEX
+        self.progress.index_entries = entry_count
         self.report_progress()
 
     def report_check_progress(self, record_count: int) -> None:
         """Report how many records were read back."""
-        self.progress.step, self.progress.records_checked = RestoreStep.RESTORE_STEP_CHECK, record_count
+        self.progress.step = RestoreStep.RESTORE_STEP_CHECK
+        self.progress.records_checked = record_count
         self.report_progress()
 
     def _load_database(self, loader: RecordLoader, database: SnapshotDatabase, segments: Iterator[Segment]) -> None:
         """Load a database. Its records come next in `segments`."""
-        rows, definition = self._rows[database.definition.name], Database()
+        rows = self._rows[database.definition.name]
+        definition = Database()
         definition.CopyFrom(database.definition)
         self._exclude_indexes(definition)
         database_id = loader.add_database(definition)

@@ -84,7 +84,8 @@ def salvage_node(
     """
     lineage = survivor.identity.lineage.derive_successor(generate_cluster_id(), survivor.last.index, cluster_name)
     identity = NodeIdentity.from_lineage(node_id, lineage, {node_id: address})
-    index, term = survivor.last.index + INDEX_STEP, survivor.term + 1
+    index = survivor.last.index + INDEX_STEP
+    term = survivor.term + 1
     data = DataDirectory(target)
     try:
         durable_files.make_directories(target)
@@ -184,11 +185,14 @@ def read_survivor(directory: Path) -> Survivor:
     identity = require_identity(directory)
     data = DataDirectory(directory)
     store = find_current_directory(data.store)
-    stored_position, members, diverged = (0, 0), dict(identity.members), False
+    stored_position = (0, 0)
+    members = dict(identity.members)
+    diverged = False
     if store is not None and store.exists():
         # If a crash has cut off the end of the store's write-ahead log, the Raft log still has those entries.
         with CheckpointReader(store, strict_wal=False) as reader:
-            stored_position, diverged = reader.applied, reader.has_diverged(identity.node_id)
+            stored_position = reader.applied
+            diverged = reader.has_diverged(identity.node_id)
             if reader.membership is not None:
                 members = {node.node_id: node.address for node in reader.membership.nodes}
     else:
@@ -264,7 +268,8 @@ def probe_peers(cluster_id: str, members: Mapping[int, str]) -> dict[int, NodeSt
     statuses = asyncio.run(_fetch_all_statuses(cluster_id, members))
     for node_id, status in statuses.items():
         if isinstance(status, NodeStatus) and status.cluster_id == cluster_id and status.leader_id:
-            address, leader = to_client_address(members[node_id]), status.leader_id
+            address = to_client_address(members[node_id])
+            leader = status.leader_id
             raise reasons.cluster_alive(cluster_id=cluster_id, node_id=node_id, address=address, leader_id=leader)
     return statuses
 

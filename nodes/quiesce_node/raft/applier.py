@@ -218,7 +218,8 @@ class Applier:
 
     def _apply_queued_batches(self, batch: _EntryBatch) -> None:
         """Apply a batch, together with the batches that follow it in the queue."""
-        entries, size = list(batch.entries), batch.size
+        entries = list(batch.entries)
+        size = batch.size
         while size < MERGED_BYTES and not self._queue.empty():
             item = self._queue.get()
             if not isinstance(item, _EntryBatch):

@@ -217,7 +217,8 @@ class CheckpointReceiver:
     def _check_free_space(self, needed_bytes: int) -> None:
         """Raise DiskFull if `needed_bytes` more bytes would use the disk's reserve. Runs on the checkpoint thread."""
         stat = os.statvfs(self._directory.parent)
-        free, reserve = stat.f_bavail * stat.f_frsize, self._options.get_reserve_bytes()
+        free = stat.f_bavail * stat.f_frsize
+        reserve = self._options.get_reserve_bytes()
         self._needed_free_bytes = 0
         self._space_checked_at_s = self._options.monotonic()
         if free - needed_bytes < reserve:
@@ -380,7 +381,10 @@ class CheckpointWriter:
             raise InvalidRequest(detail=f"`{name}` is not the name of a file in a checkpoint")
         if (self.directory / name).exists():
             raise InvalidRequest(detail=f"{name} was already received")
-        self._name, self._offset, self._crc, self._unsynced_bytes = name, 0, 0, 0
+        self._name = name
+        self._offset = 0
+        self._crc = 0
+        self._unsynced_bytes = 0
         part = self._part_path
         self._disk.make_directory(part.parent)
         if part.exists():

@@ -283,7 +283,8 @@ class CheckpointSender:
         await asyncio.to_thread(checkpoint.remove)
 
     def _replace_superseded(self, replacement: OutgoingCheckpoint | None) -> None:
-        previous, self._superseded = self._superseded, replacement
+        previous = self._superseded
+        self._superseded = replacement
         if previous is not None:
             self._spawn_task(asyncio.to_thread(previous.remove))
 

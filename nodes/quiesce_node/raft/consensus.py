@@ -219,7 +219,8 @@ class Consensus:
             on_fatal=self._options.on_fatal,
             awaited_ids=self._outcome_futures,
         )
-        incarnation, counter = secrets.randbits(64), itertools.count()
+        incarnation = secrets.randbits(64)
+        counter = itertools.count()
         self._node = RaftNode(
             node_id=self.node_id,
             core=core,
@@ -445,7 +446,8 @@ class Consensus:
     def _begin_barrier(self) -> None:
         """Begin a barrier for the readers that came since the last one began. They never join an earlier one."""
         if self._next_readers and self._active_barriers < _MAX_BARRIERS:
-            readers, self._next_readers = self._next_readers, set()
+            readers = self._next_readers
+            self._next_readers = set()
             self._active_barriers += 1
             self._post(WaitingReader(readers))
 
@@ -472,14 +474,16 @@ class Consensus:
             DeadlineExceeded: this node is still the leader. Nothing has changed.
             Unavailable: with `leaving`, the link to the successor has failed.
         """
-        node, started_at = self._node, self._loop.time()
+        node = self._node
+        started_at = self._loop.time()
         if not self.is_leader:
             raise self.build_not_leader_error()
         if target not in node.status.voters:
             raise reasons.unknown_node(node_id=target, known=", ".join(map(str, node.status.voters)))
         if target == self.node_id:
             return target
-        term, requested = node.status.term, False
+        term = node.status.term
+        requested = False
 
         def request_transfer() -> None:
             nonlocal requested
@@ -491,7 +495,8 @@ class Consensus:
         while True:
             self._leader_change_event.clear()
             # Read `requested` first: if it is set, the status already reflects the request.
-            was_requested, status = requested, node.status
+            was_requested = requested
+            status = node.status
             if status.leader not in (0, self.node_id):
                 return status.leader
             is_leader = status.role == NODE_ROLE_LEADER

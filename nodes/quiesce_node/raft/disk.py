@@ -133,9 +133,11 @@ def exit_with_error(error: BaseException) -> None:
     Nothing is flushed or closed: after a failed fsync, a later one may report success although data is lost.
     """
     if isinstance(error, QuiesceError):
-        text, code = f"quiesce: {error.name}: {error}\n", error.exit_code
+        text = f"quiesce: {error.name}: {error}\n"
+        code = error.exit_code
     else:
-        text, code = "".join(traceback.format_exception(error)), ExitCode.UNEXPECTED
+        text = "".join(traceback.format_exception(error))
+        code = ExitCode.UNEXPECTED
     try:
         sys.stderr.write(escape_control_characters(text))
         sys.stderr.flush()

@@ -95,7 +95,8 @@ class LogState(Struct, frozen=True):
     def encode(self) -> bytes:
         """Return the payload of a STATE record."""
         nodes = (*self.voters, *self.learners)
-        base, flags = self.base, _DISCARD_FLAG if self.discard else 0
+        base = self.base
+        flags = _DISCARD_FLAG if self.discard else 0
         last_index = b""
         if self.last_index:
             flags |= _LAST_INDEX_FLAG
@@ -131,7 +132,8 @@ class LogState(Struct, frozen=True):
 
 def encode_append(hard_state: HardState, entries: Sequence[StoredEntry]) -> bytes:
     """Return the payload of an APPEND record. It makes the hard state and the entries durable together."""
-    headers, contents = [_APPEND.pack(*hard_state, len(entries))], []
+    headers = [_APPEND.pack(*hard_state, len(entries))]
+    contents = []
     for entry in entries:
         headers.append(_ENTRY.pack(entry.index, entry.term, len(entry.data)))
         contents.append(entry.data)
@@ -386,7 +388,8 @@ class DurableLog:
 
         The index is at most `max_index`, and at least `keep_bytes` of log remain.
         """
-        remaining_bytes, compaction_index = self.size, 0
+        remaining_bytes = self.size
+        compaction_index = 0
         for segment in self._segments[:-1]:
             remaining_bytes -= segment.size
             if segment.last_index > max_index or remaining_bytes < keep_bytes:

@@ -279,7 +279,9 @@ class RaftNode:
             else:
                 self._effects.refuse_proposals([proposal.proposal_id for proposal in proposals])
         self.processed_commands += self._waiting_commands
-        self._waiting, self._waiting_commands, self._waiting_bytes = [], 0, 0
+        self._waiting = []
+        self._waiting_commands = 0
+        self._waiting_bytes = 0
 
     def _advance_core(self) -> None:
         """Carry out what the core wants, and pass committed entries on."""
@@ -705,7 +707,10 @@ def pack_proposals(proposals: Iterable[Proposal], *, max_commands: int, max_byte
     for proposal in proposals:
         if ids and (command_count + proposal.commands > max_commands or entry_bytes + len(proposal.data) > max_bytes):
             packed.append(PackedEntry(b"".join(parts), ids))
-            parts, ids, command_count, entry_bytes = [], [], 0, 0
+            parts = []
+            ids = []
+            command_count = 0
+            entry_bytes = 0
         # Encoded messages can be concatenated: the result has the commands of both.
         parts.append(proposal.data)
         ids.append(proposal.proposal_id)

@@ -42,7 +42,8 @@ REMOVED_LINK_GRACE_S = 10.0
 # Maximum number of links to nodes that are not known as members. The oldest is closed first.
 _MAX_NON_MEMBERS = 8
 # Timeout for asking a leader what this node has acknowledged, and pause before the next question.
-_QUERY_TIMEOUT_S, _QUERY_PAUSE_S = 5.0, 1.0
+_QUERY_TIMEOUT_S = 5.0
+_QUERY_PAUSE_S = 1.0
 _BACKPRESSURE_POLL_S = 0.005
 
 
@@ -147,7 +148,8 @@ class Peers:
 
     def update_membership(self, membership: Membership) -> None:
         """Use a membership that was applied."""
-        previous_members, previously_removed = self._members, self.removed
+        previous_members = self._members
+        previously_removed = self.removed
         self._members = {node.node_id: node.address for node in membership.nodes}
         self.removed = frozenset(membership.removed)
         self.voters = frozenset(node.node_id for node in membership.nodes if not node.learner)
@@ -364,8 +366,10 @@ class PeerService:
 
         To slow down a sender, this method stops reading.
         """
-        caller, max_bytes = call.caller, self._options.peer_inbox_bytes
-        sender, address = caller.from_node_id, caller.from_address
+        caller = call.caller
+        max_bytes = self._options.peer_inbox_bytes
+        sender = caller.from_node_id
+        address = caller.from_address
         self._check_caller(caller)
         self._peers.callers[sender] = caller
         try:
@@ -439,7 +443,8 @@ class PeerService:
 
 _BATCH_BYTES = MEBIBYTE
 WRITE_TIMEOUT_S = 10.0
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.1, 1.0
+_MIN_BACKOFF_S = 0.1
+_MAX_BACKOFF_S = 1.0
 # After this time without a connection, the log says so.
 _WARN_AFTER_S = 10.0
 
@@ -527,7 +532,9 @@ class PeerLink:
 
     async def _run_send_loop(self) -> None:
         clock = asyncio.get_running_loop().time
-        backoff_s, last_healthy_at, warned = _MIN_BACKOFF_S, clock(), False
+        backoff_s = _MIN_BACKOFF_S
+        last_healthy_at = clock()
+        warned = False
         while True:
             connected_at = None
             try:
@@ -549,7 +556,8 @@ class PeerLink:
                 if is_error(error, reasons.node_removed) and error.fields["node_id"] == str(self._hello.from_node_id):
                     self._on_refused(self.peer_id)
                 if connected_at is not None and clock() - connected_at > _MAX_BACKOFF_S:
-                    last_healthy_at, warned = clock(), False
+                    last_healthy_at = clock()
+                    warned = False
                 elif clock() - last_healthy_at > _WARN_AFTER_S and not warned:
                     warned = True
                     _log.warning("a node cannot be reached at its internal port", peer=self.peer_id, error=str(error))

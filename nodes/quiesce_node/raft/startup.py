@@ -371,7 +371,8 @@ class _LogReplay:
             if self.state.discard:
                 self.entries.clear()
                 self.is_end_unknown = False
-                self.segment_last_index, self.replaced_from = 0, 1
+                self.segment_last_index = 0
+                self.replaced_from = 1
                 self.state = replace(self.state, discard=False)
             self.hard_state = self.state.hard_state
             self._drop_entries_through(self.state.base.index)
@@ -384,7 +385,8 @@ class _LogReplay:
     def _append_entries(self, entries: list[StoredEntry]) -> None:
         if not entries:
             return
-        first_index, last_index = entries[0].index, entries[-1].index
+        first_index = entries[0].index
+        last_index = entries[-1].index
         for expected_index, entry in enumerate(entries, first_index):
             if entry.index != expected_index:
                 raise ValueError(f"entry {entry.index} does not follow entry {expected_index - 1}")

@@ -40,7 +40,8 @@ _MAX_STALLED_ROUNDS = 10
 _SAMPLE_S = 2.0
 _SAMPLE_PERIOD_S = 10.0
 # A follower that has got this many stores with slowed writes, within the period, cannot keep up with the cluster.
-_MAX_SLOWED_DELIVERIES, _DELIVERY_PERIOD_S = 3, 86_400.0
+_MAX_SLOWED_DELIVERIES = 3
+_DELIVERY_PERIOD_S = 86_400.0
 # Fewer failed attempts in a row are no obstacle.
 _MAX_FAILURES = 3
 _log = structlog.get_logger(__name__)
@@ -135,12 +136,15 @@ class StateTransferPacer:
         """Record that a follower has accepted the offer of a checkpoint, and lacks `missing_bytes` of it."""
         self._forget_ended_transfers()
         transfer, now_s = self._touch_transfer(peer)
-        transfer.store_bytes, transfer.catch_up_index = store_bytes, math.inf
+        transfer.store_bytes = store_bytes
+        transfer.catch_up_index = math.inf
         if transfer.checkpoint_id != checkpoint_id:
             if transfer.checkpoint_id:
                 self._end_round(peer, transfer, missing_bytes, now_s)
-            transfer.checkpoint_id, transfer.round_started_at_s = checkpoint_id, now_s
-            transfer.missing_bytes, transfer.sent_bytes = missing_bytes, 0
+            transfer.checkpoint_id = checkpoint_id
+            transfer.round_started_at_s = now_s
+            transfer.missing_bytes = missing_bytes
+            transfer.sent_bytes = 0
         deliveries = sum(now_s - at_s < _DELIVERY_PERIOD_S for at_s in self._slowed_deliveries.get(peer, ()))
         if transfer.write_limit < math.inf and deliveries >= _MAX_SLOWED_DELIVERIES:
             _give_up(peer, transfer, f"it has got the store {deliveries} times with slowed writes, and needs it again")
@@ -174,7 +178,8 @@ class StateTransferPacer:
     def record_installed(self, peer: int, last_index: int) -> None:
         """Record a successful installation. The transfer ends when the follower has the log up to `last_index`."""
         transfer, _ = self._touch_transfer(peer)
-        transfer.catch_up_index, transfer.failures = last_index, 0
+        transfer.catch_up_index = last_index
+        transfer.failures = 0
 
     def record_failure(self, peer: int, error: Exception) -> None:
         """Record that an attempt has failed."""
@@ -182,7 +187,8 @@ class StateTransferPacer:
         transfer.failures, transfer.last_error = transfer.failures + 1, str(error).rstrip(".")
         if is_error(error, reasons.disk_full):
             # Fewer writes do not help. The next attempt has a new checkpoint, but that is no failed round.
-            transfer.checkpoint_id, transfer.write_limit = "", math.inf
+            transfer.checkpoint_id = ""
+            transfer.write_limit = math.inf
 
     def clear(self) -> None:
         """Forget all followers, because this node is not the leader."""

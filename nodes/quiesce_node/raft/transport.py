@@ -160,7 +160,8 @@ async def open_peer_call(
         raise Unavailable(addresses=address, seconds=0, detail=_describe_connection_error(error)) from None
     hello = PeerHello()
     hello.CopyFrom(caller)
-    hello.method, hello.to_node_id = method, peer_id
+    hello.method = method
+    hello.to_node_id = peer_id
     if not writer.is_closing():
         writer.write(MAGIC + encode_frame(FrameKind.REQUEST, hello))
     call = PeerCall(address, reader, writer)
@@ -437,7 +438,8 @@ class PeerServer:
 
     def set_handlers(self, handlers: PeerHandlers, refusal_detail: str = "the node does not offer this call") -> None:
         """Answer calls with these handlers from now on, and refuse all others with `refusal_detail`."""
-        self._handlers, self._refusal_detail = handlers, refusal_detail
+        self._handlers = handlers
+        self._refusal_detail = refusal_detail
 
     async def stop(self) -> None:
         """Cancel all calls, and close the port. `start` may follow."""
@@ -516,7 +518,8 @@ async def _open_streams(
     connection: socket.socket, context: ssl.SSLContext | None
 ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     """Return the streams of an accepted connection, after its TLS handshake. After a failure, it is closed."""
-    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+    loop = asyncio.get_running_loop()
+    reader = asyncio.StreamReader()
     protocol = asyncio.StreamReaderProtocol(reader)
     # Answers are small, and must not wait for each other.
     with suppress(OSError):

@@ -21,7 +21,8 @@ from quiesce_node.store.metadata import load_state
 from quiesce_node.worker.orders import enter_worker
 
 # What a row and a lookup count for, beyond their bytes. So the rate also limits the processor time for small rows.
-_ROW_BYTES, _LOOKUP_BYTES = 128, 2048
+_ROW_BYTES = 128
+_LOOKUP_BYTES = 2048
 _BATCH_BYTES = 256 << 10
 _MAX_LOGGED_FINDINGS = 10
 _END_KEY = keys.get_prefix_end(b"")

@@ -22,7 +22,8 @@ from quiesce_core.server.shares import PRINCIPAL, AdmissionController, Pool, Slo
 from quiesce_node.serving.gate import GateState, ServingGate
 from quiesce_node.state.commands import encode_rejecting_unknown_fields
 
-NODE, RECORDS = "quiesce.v1.Node", "quiesce.v1.Records"
+NODE = "quiesce.v1.Node"
+RECORDS = "quiesce.v1.Records"
 # Their health says whether the node serves clients.
 CLIENT_SERVICES = (RECORDS, "quiesce.v1.Databases")
 # The maximum number of seconds for a call without a deadline, or with a longer one.

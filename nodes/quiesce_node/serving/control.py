@@ -151,8 +151,10 @@ class ServingControl:
             self._wake.clear()
 
     def _suspend_if_stalled(self) -> None:
-        status, now_s = self._consensus.get_status(), asyncio.get_running_loop().time()
-        applied_index, commit_index = status.applied_index, status.commit_index
+        status = self._consensus.get_status()
+        now_s = asyncio.get_running_loop().time()
+        applied_index = status.applied_index
+        commit_index = status.commit_index
         if self._stall_detector.is_stalled(applied_index=applied_index, commit_index=commit_index, now_s=now_s):
             self.suspend_until_caught_up(
                 f"it has applied nothing after log index {applied_index} for {APPLY_STALL_S} s"

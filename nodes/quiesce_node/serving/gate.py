@@ -148,7 +148,8 @@ class ServingGate:
     def _handle_lease_granted(self, epoch: int, reason: str, *, soft: bool) -> list[ServingEffect]:
         if self.stopping or self.epoch == epoch:
             return []
-        self.epoch, self._soft = epoch, soft
+        self.epoch = epoch
+        self._soft = soft
         return self._start_soft_drain(reason) if soft else self._start_hard_drain(reason)
 
     def _start_soft_drain(self, reason: str) -> list[ServingEffect]:
@@ -224,7 +225,8 @@ class ServingGate:
             self._enter_state(GateState.DRAINED, self.reason)
 
     def _enter_state(self, state: GateState, reason: str) -> None:
-        self.state, self.reason = state, reason
+        self.state = state
+        self.reason = reason
         self.state_changes.append(node_pb2.StateChange(state=state.value, at_ms=self._clock_ms(), reason=reason))
 
 

@@ -17,7 +17,8 @@ from quiesce_node.state import ReplicatedState
 from quiesce_node.state.leases import get_drained_node_id
 
 # raft-rs: a voter rejects a candidate with a lower priority, unless the candidate's log is longer.
-_PRIORITY, _LOW_PRIORITY = 0, -1
+_PRIORITY = 0
+_LOW_PRIORITY = -1
 # Smaller latencies and smaller differences are not worth a change of leader.
 _MIN_SLOW_MS = 25
 _SLOW_FACTOR = 5
@@ -119,7 +120,8 @@ class NodeLeadership:
             _log.warning("leadership transfer failed", error=str(error))
 
     def _get_handicap(self, node_id: int) -> Handicap:
-        applied, peers = self._state.store.state, self._consensus.peers
+        applied = self._state.store.state
+        peers = self._consensus.peers
         progress = self._consensus.get_status().peers.get(node_id)
         if node_id in applied.diverged.named_at or (progress is not None and progress.repairing):
             return Handicap.DIVERGED

@@ -30,7 +30,8 @@ Result = TypeVar("Result")
 # The part of the apply's time that all users in debt get together. The rest also lets followers catch up.
 _SHARE = 0.5
 # A debt of this many seconds causes no delay. A debt above the maximum is forgiven.
-_BURST_S, _MAX_DEBT_S = 0.5, 10.0
+_BURST_S = 0.5
+_MAX_DEBT_S = 10.0
 # The apply is behind if an outcome takes longer.
 _BEHIND_S = 2.0
 # A proposal of another user, or a late outcome, makes the work count for this long.
@@ -79,7 +80,9 @@ class ProposalPacer:
         self._bytes_paid_at_s = -math.inf
         self._accounts: dict[str, _ApplyAccount] = {}
         # The user and the time of the latest proposal, and the time of the latest one of any other user.
-        self._last_user, self._last_at_s, self._other_at_s = "", -math.inf, -math.inf
+        self._last_user = ""
+        self._last_at_s = -math.inf
+        self._other_at_s = -math.inf
 
     async def propose(
         self, user: str, propose: Callable[[float], Awaitable[Result]], *, size: int, timeout_s: float, alone: bool
@@ -104,7 +107,8 @@ class ProposalPacer:
         account = self._accounts.get(user) or self._accounts.setdefault(user, _ApplyAccount(user))
         if now_s - account.charged_at_s > _CONTENTION_S and not account.turn.locked():
             # Older work is forgiven. Another leader may have accounted for it.
-            account.charged_s, account.charged_at_s = self._apply_seconds.get(user, 0.0), now_s
+            account.charged_s = self._apply_seconds.get(user, 0.0)
+            account.charged_at_s = now_s
         if not (alone or account.turn.locked() or self._compute_delay_s(account, now_s)):
             return await self._propose_and_charge(account, propose, size, timeout_s)
         was_in_debt = await self._wait_for_turn(account, size, min(timeout_s / 2, APPLY_DELAY_S))
@@ -122,7 +126,8 @@ class ProposalPacer:
     async def _wait_for_turn(self, account: _ApplyAccount, size: int, max_delay_s: float) -> bool:
         """Acquire the turn of an account, and wait until its debt is small. Return whether it was large."""
         clock = asyncio.get_running_loop().time
-        started_s, was_in_debt = clock(), False
+        started_s = clock()
+        was_in_debt = False
         if account.waiting_bytes >= _MAX_WAITING_BYTES:
             raise _count_refusal(account)
         account.waiting_bytes += size
@@ -173,9 +178,11 @@ class ProposalPacer:
         if limit == math.inf:
             self._unpaid_bytes.clear()
             return limit
-        allowed_bytes, self._bytes_paid_at_s = (now_s - self._bytes_paid_at_s) * limit, now_s
+        allowed_bytes = (now_s - self._bytes_paid_at_s) * limit
+        self._bytes_paid_at_s = now_s
         # The smallest debt is first. What its user does not need goes to the others (max-min fairness).
-        debts, self._unpaid_bytes = sorted(self._unpaid_bytes.items(), key=itemgetter(1)), {}
+        debts = sorted(self._unpaid_bytes.items(), key=itemgetter(1))
+        self._unpaid_bytes = {}
         for number, (user, debt_bytes) in enumerate(debts):
             paid_bytes = min(debt_bytes, allowed_bytes / (len(debts) - number))
             allowed_bytes -= paid_bytes
@@ -186,7 +193,9 @@ class ProposalPacer:
     def _charge(self, account: _ApplyAccount, now_s: float) -> None:
         """Add the user's latest work to the debt, if it has harmed others."""
         total_s = self._apply_seconds.get(account.user, 0.0)
-        work_s, account.charged_s, account.charged_at_s = total_s - account.charged_s, total_s, now_s
+        work_s = total_s - account.charged_s
+        account.charged_s = total_s
+        account.charged_at_s = now_s
         other_at_s = self._other_at_s if account.user == self._last_user else self._last_at_s
         if not work_s or now_s - max(other_at_s, account.behind_at_s) > _CONTENTION_S:
             return

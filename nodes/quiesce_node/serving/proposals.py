@@ -75,7 +75,8 @@ class LogClock:
         """Record a time that the log has reached, whichever node proposed it."""
         now = self._monotonic()
         if log_time_ms > self._observed_ms + int((now - self._observed_at_s) * 1000):
-            self._observed_ms, self._observed_at_s = log_time_ms, now
+            self._observed_ms = log_time_ms
+            self._observed_at_s = now
 
     def now_ms(self) -> int:
         """Return the time for a command that is proposed now."""
@@ -192,7 +193,8 @@ class Proposer:
             NotLeader, NoLeader, NodeOverloaded, DiskFull: nothing was proposed.
             DeadlineExceeded, OutcomeUnknown: the writes may take effect.
         """
-        header, size = self._build_command(), sum(map(len, writes))
+        header = self._build_command()
+        size = sum(map(len, writes))
 
         async def append_to_log(remaining_s: float) -> Sequence[peer_pb2.Outcome]:
             header.time_ms = self.clock.now_ms()

@@ -28,7 +28,8 @@ def append_entries(working: WorkingState, request: AppendAuditEntriesRequest) ->
         _assign_chain(entry, state, request.maximum_per_user)
         chain = state.chains[entry.chain]
         chain.last_number += 1
-        entry.number, entry.previous_hash = chain.last_number, chain.last_hash
+        entry.number = chain.last_number
+        entry.previous_hash = chain.last_hash
         entry.recorded_ms = working.state.log_time_ms
         chain.last_hash = hash_entry(entry)
         key = keys.audit_key(entry.chain, entry.number)

@@ -25,7 +25,8 @@ from quiesce_core.schema.write_budget import WriteBudget
 from quiesce_node.state.working import WriteSet
 from quiesce_node.store import keys
 
-_FIELD_CHARACTERS, _EDIT_CHARACTERS = 60, 200
+_FIELD_CHARACTERS = 60
+_EDIT_CHARACTERS = 200
 # So many bytes of a long text take as much time as one value.
 _BYTES_PER_VALUE = 256
 # The type codes of sets and bags, and of numbers that may have a fraction.
@@ -40,7 +41,8 @@ _decode_value = msgspec.json.Decoder(float_hook=Decimal).decode
 def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: WriteBudget) -> bytes:
     """Return an encoded `Change` that has only `updated_fields`."""
     names_by_class: dict[str, set[str]] = {}
-    incomplete_classes, values_left = set(), HISTORY_COMPARED_VALUES
+    incomplete_classes = set()
+    values_left = HISTORY_COMPARED_VALUES
     for cluster, name in _iterate_linked_fields(write_set.link_changes):
         class_name, _ = schema.cluster_labels[cluster]
         if not _add_name(names_by_class.setdefault(class_name, set()), name):
@@ -53,7 +55,8 @@ def encode_updated_fields(schema: CompiledSchema, write_set: WriteSet, budget: W
             continue
         (_, old_kind, old_body), (_, new_kind, new_body) = keys.split_record(old), keys.split_record(new)
         if old_kind == new_kind == RECORD_KIND_DOCUMENT and old_body != new_body:
-            names, values = names_by_class.setdefault(class_name, set()), _count_values(old_body + new_body)
+            names = names_by_class.setdefault(class_name, set())
+            values = _count_values(old_body + new_body)
             if is_affordable := values <= values_left:
                 values_left -= values
             if not (is_affordable and _add_differing_fields(names, old_body, new_body)):

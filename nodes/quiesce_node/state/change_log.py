@@ -121,7 +121,8 @@ def advance_time(working: WorkingState, command: Command, log_index: int, number
     # Most commands have the time of the one before. Without a lead, an earlier time only means that a command waited.
     if state is None or (command.time_ms <= state.clock_ms and not command.clock_lead_ms):
         return
-    before_ms, now_ms = state.clock_ms, _get_calendar_ms(command)
+    before_ms = state.clock_ms
+    now_ms = _get_calendar_ms(command)
     working.set_change_log(replace(state, time_ms=max(state.time_ms, now_ms), clock_ms=now_ms))
     turns_off = command.HasField("set_change_log") and not command.set_change_log.enabled
     if before_ms and abs(now_ms - before_ms) > CLOCK_TOLERANCE_MS and not turns_off:
@@ -272,14 +273,17 @@ def _describe_definition_change(
     working: WorkingState, change: Change, old: CompiledSchema | None, new: CompiledSchema | None
 ) -> None:
     """Set `schema` and `hidden` of a change. None stands for a database that does not exist."""
-    was_visible, described = old is not None and not old.importing, change.schema
+    was_visible = old is not None and not old.importing
+    described = change.schema
     described.rescan = old is None or new is None
     if new is None:
-        described.dropped, change.hidden = True, not was_visible
+        described.dropped = True
+        change.hidden = not was_visible
         return
     described.definition.CopyFrom(_build_full_definition(working, new))
     if old is None:
-        described.created, change.hidden = True, new.importing
+        described.created = True
+        change.hidden = new.importing
         return
     # A comparison of definitions would miss a record cluster that is dropped and created again.
     dropped_clusters = {
@@ -318,7 +322,8 @@ def _get_visible_part(schema: CompiledSchema) -> Database:
 
 def _build_full_definition(working: WorkingState, schema: CompiledSchema) -> Database:
     """Return a definition with its counters and its allocation, as `SnapshotReader.list_databases` does."""
-    message, pending = working.get_definition_with_counters(schema), working.pending
+    message = working.get_definition_with_counters(schema)
+    pending = working.pending
     stored_rows = working.store.engine.scan(META, *keys.get_counters_range(schema.id))
     counted_clusters = {keys.parse_counters_key(key)[1] for key, _ in stored_rows}
     counted_clusters.update(cluster for database_id, cluster in pending.counters if database_id == schema.id)

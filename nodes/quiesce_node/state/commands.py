@@ -173,7 +173,8 @@ def _apply_write_command(working: WorkingState, command: Command, position: Comm
         check_same_request(request, earlier_outcome.request_digest)
         earlier_outcome.ClearField("request_digest")
         return _mark_settled_failure(request, earlier_outcome)
-    encoded, outcome = encode_canonical(request), Outcome()
+    encoded = encode_canonical(request)
+    outcome = Outcome()
     budget = WriteBudget(enforced=True)
     # The garbage collector would take half the time of a large write, and find nothing.
     was_collecting = gc.isenabled()
@@ -313,7 +314,8 @@ def _apply_index_build_step(working: WorkingState, request: BuildIndex, position
 
 
 def _apply_lease_command(working: WorkingState, command: Command, kind: str, position: CommandPosition) -> Outcome:
-    state, index = working.state, position.index
+    state = working.state
+    index = position.index
     now_ms = state.log_time_ms
     if kind == "acquire_lease":
         if position.after_drain:
@@ -346,7 +348,8 @@ def _check_is_voter(current_membership: Membership | None, node_id: int) -> None
 
 
 def _apply_membership_command(working: WorkingState, command: Command, kind: str) -> Membership:
-    old_membership, lease = working.state.membership, working.state.lease
+    old_membership = working.state.membership
+    lease = working.state.lease
     if kind == "adopt_membership":
         new_membership = membership.adopt_initial_members(old_membership, command.adopt_membership)
     elif kind == "change_addresses":

@@ -230,7 +230,8 @@ def build_index_step(working: WorkingState, request: BuildIndex, log_index: int)
     if build is None:
         return
     schema, definition = build
-    plan, pending = plan_index(schema.id, definition), working.pending
+    plan = plan_index(schema.id, definition)
+    pending = working.pending
     if request.complete:
         _finish_index_build(working, schema, definition.id, log_index, None)
         pending.deleted_ranges.append((INDEXES, *keys.get_build_range(schema.id, definition.id)))
@@ -320,7 +321,8 @@ def migrate_data_to_schema(
     """Remove the records and indexes that a schema change drops, and make the changes of `plan_index_changes`."""
     if not (fills or additions or removals or result.dropped_clusters or result.dropped_indexes):
         return
-    engine, database_id = working.store.engine, result.message.id
+    engine = working.store.engine
+    database_id = result.message.id
     for index, _ in fills:
         # Remove the entries of an earlier attempt that a crash interrupted.
         index_entries.clear_index(engine, database_id, index.id)

@@ -62,7 +62,8 @@ class PendingChanges:
         """Return all changes as one batch, and clear them."""
         self.index_bytes = 0
         self.rewritten_bytes = 0
-        batch, self.prefilled_batch = self.prefilled_batch or self.engine.create_batch(), None
+        batch = self.prefilled_batch or self.engine.create_batch()
+        self.prefilled_batch = None
         if self._undo is not None:
             self._undo.clear()
         for family, begin, end in self.deleted_ranges:

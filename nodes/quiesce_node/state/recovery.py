@@ -42,7 +42,8 @@ def set_key_owners(working: WorkingState, request: SetKeyOwnersRequest) -> None:
     budget.pay_for_request(len({(owner.cluster, owner.position) for owner in request.owners}), request.ByteSize())
     collect_record_keys = cache(lambda *rid: set(_list_record_keys(working, schema, index, budget, *rid)))
     for owner in request.owners:
-        key, rid = index.prefix + owner.key, None
+        key = index.prefix + owner.key
+        rid = None
         if owner.HasField("cluster"):
             # An entry without its record would look like a damaged store to every lookup.
             if key not in collect_record_keys(owner.cluster, owner.position):
@@ -68,7 +69,8 @@ def _list_record_keys(
     _, kind, body = keys.split_record(value)
     if kind != RecordKind.RECORD_KIND_DOCUMENT:
         return []
-    rid, location = keys.ENTRY_RID.pack(cluster, position), keys.format_rid(cluster, position)
+    rid = keys.ENTRY_RID.pack(cluster, position)
+    location = keys.format_rid(cluster, position)
     budget.pay_for_class(plan.prices)
     budget.pay_for_stored_record(len(value))
     budget.pay_for_document(body)
@@ -108,7 +110,8 @@ def _get_hidden_schema(working: WorkingState, name: str) -> CompiledSchema:
 
 
 def _check_records(working: WorkingState, schema: CompiledSchema, request: PublishRecoveredRequest) -> None:
-    pending, name = working.pending, request.new_name
+    pending = working.pending
+    name = request.new_name
     stored = {
         (name, cluster): RecordTally(
             pending.get_counter(schema.id, cluster)[1],
@@ -128,6 +131,8 @@ def _put_into_service(working: WorkingState, schema: CompiledSchema, name: str, 
         raise DatabaseExists(database=SYSTEM if schema.name == SYSTEM else name)
     message = Database()
     message.CopyFrom(schema.definition)
-    message.name, message.state, message.changed_at = name, DatabaseState.DATABASE_STATE_ONLINE, log_index
+    message.name = name
+    message.state = DatabaseState.DATABASE_STATE_ONLINE
+    message.changed_at = log_index
     working.remove_database(schema.name)
     working.set_database(message)

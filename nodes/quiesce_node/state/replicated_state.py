@@ -277,7 +277,8 @@ class ReplicatedState:
 
     def _create_checkpoint(self) -> None:
         """Write the state as of the checkpoint's entry, and keep a checkpoint of it under its epoch."""
-        log_position, self._log_position = self._log_position, None
+        log_position = self._log_position
+        self._log_position = None
         self._working.flush()
         if log_position is not None:
             hit_failpoint("node.checkpoint.applied")
@@ -326,7 +327,8 @@ class UserStopwatch:
         now_s = time.monotonic()
         if self.user is not None:
             self.seconds[self.user] = self.seconds.get(self.user, 0.0) + now_s - self._switched_at_s
-        self.user, self._switched_at_s = user, now_s
+        self.user = user
+        self._switched_at_s = now_s
 
 
 class Checkpoints:

@@ -88,7 +88,8 @@ def _cancel_demotion(replication: Replication, expected: Replication) -> None:
         raise reasons.role_change_refused(detail="this cluster is a standby. Cancel the demotion on its primary")
     if replication.role == CLUSTER_ROLE_DEMOTED and replication != expected:
         raise reasons.role_change_refused(detail="the demotion has changed meanwhile. Check `quiesce status`")
-    replication.role, replication.successor_id = CLUSTER_ROLE_PRIMARY, ""
+    replication.role = CLUSTER_ROLE_PRIMARY
+    replication.successor_id = ""
     replication.ClearField("demoted_at")
 
 

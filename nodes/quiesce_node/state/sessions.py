@@ -94,7 +94,8 @@ class Sessions:
         self._sessions: OrderedDict[int, _Session] = OrderedDict()
         self._shares: dict[str, _Share] = {}
         # Number and total size of the kept outcomes of all sessions.
-        self._outcome_count, self._outcome_bytes = 0, 0
+        self._outcome_count = 0
+        self._outcome_bytes = 0
         self._load_sessions()
 
     def __len__(self) -> int:
@@ -175,7 +176,8 @@ class Sessions:
         `encoded` is the request from `encode_canonical`.
         """
         # Each read of a message's field creates an object.
-        session_id, sequence = request.session_id, request.sequence
+        session_id = request.session_id
+        sequence = request.sequence
         session = self._sessions[session_id]
         share = self._shares[session.owner]
         self._sessions.move_to_end(session_id)

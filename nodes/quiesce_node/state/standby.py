@@ -93,7 +93,8 @@ def _decode_changes(working: WorkingState, request: ApplyChangesRequest) -> Sequ
 
 def _apply_commands(working: WorkingState, changes: Sequence[Change], log_index: int) -> bool:
     """Apply the changes of the primary's commands, each command all or none. Return whether none is left."""
-    cursor, touched_bytes = ArchiveCursor(), 0
+    cursor = ArchiveCursor()
+    touched_bytes = 0
     cursor.CopyFrom(working.state.replication.cursor)
     commands = [list(group) for _, group in groupby(changes, key=_get_position)]
     for number, command in enumerate(commands):
@@ -185,7 +186,9 @@ def _apply_account(working: WorkingState, change: AccountChange, log_index: int)
 
 def _apply_records(working: WorkingState, change: Change, log_index: int) -> int:
     """Apply and verify the records and key owners of a change. Return the bytes of old records and of index keys."""
-    schema, write_set, indexes = _get_schema(working, change), WriteSet(working.pending), IndexChanges()
+    schema = _get_schema(working, change)
+    write_set = WriteSet(working.pending)
+    indexes = IndexChanges()
     for columns in change.clusters:
         try:
             records = _write_records(write_set, schema.id, columns, log_index)
@@ -211,7 +214,10 @@ def _apply_records(working: WorkingState, change: Change, log_index: int) -> int
 
 def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange, log_index: int) -> Changes:
     """Add the records of one record cluster to a draft, with their counters and page stamps, and return them."""
-    cluster, positions, versions, kinds = columns.cluster, columns.positions[:], columns.versions[:], columns.kinds[:]
+    cluster = columns.cluster
+    positions = columns.positions[:]
+    versions = columns.versions[:]
+    kinds = columns.kinds[:]
     next_position, count = write_set.get_counter(database_id, cluster)
     records: Changes = {}
     if len(set(kinds)) == 1 and kinds[0] not in (0, LINK_CHANGE_KIND) and min(positions) >= next_position:
@@ -242,7 +248,8 @@ def _write_records(write_set: WriteSet, database_id: int, columns: ClusterChange
 def _update_index_entries(indexes: IndexChanges, plan: ClassPlan, records: Changes, previous: Changes) -> None:
     for key, value in records.items():
         rid = key[keys.DATABASE.size :]
-        old_entries, new_entries = _list_entries(plan, rid, previous.get(key)), _list_entries(plan, rid, value)
+        old_entries = _list_entries(plan, rid, previous.get(key))
+        new_entries = _list_entries(plan, rid, value)
         for index, old_keys, new_keys in zip(plan.indexes, old_entries, new_entries, strict=True):
             indexes.replace_entries(index, rid, old_keys, new_keys)
 

@@ -74,7 +74,8 @@ class WorkingState:
         self.can_roll_back = False
         if commands_done != self.state.commands_applied:
             self.state = replace(self.state, commands_applied=commands_done)
-        state, changes = self.state, self.pending.families[META]
+        state = self.state
+        changes = self.pending.families[META]
         changes[keys.APPLIED] = keys.APPLIED_VALUE.pack(*state.applied, commands_done)
         changes[keys.CLOCK] = state.log_time_ms.to_bytes(8, "big")
         if state.change_log is not None:

@@ -140,7 +140,8 @@ class ChangeLogView:
         if after < state.complete_after:
             raise ChangesTrimmed(position=after, complete_after=state.complete_after)
         values: list[bytes] = []
-        size_bytes, last_key = 0, b""
+        size_bytes = 0
+        last_key = b""
         end_key = KEYS_END if until is None else get_key_after(until)
         # The offsets show a missing change, except before the first one that is read.
         next_offset = state.begin_offset if after == state.complete_after else None
@@ -153,7 +154,8 @@ class ChangeLogView:
                 position = ChangeKey.unpack(last_key).position if values else after
                 return StoredChanges(values, position, ChangeKey.unpack(key).time_ms)
             values.append(value)
-            size_bytes, last_key = size_bytes + len(value), key
+            size_bytes = size_bytes + len(value)
+            last_key = key
         if after < state.last and next_offset != state.end_offset:
             raise self._build_missing_change_error(state.last)
         return StoredChanges(values, max(after, self.position), state.time_ms)
@@ -175,12 +177,14 @@ class ChangeLogView:
         """Return the position of the last matching change, or `complete_after`. Matching changes must come first."""
         last_match = self.state.complete_after
         # A binary search over positions as numbers.
-        low, high = _to_number(last_match), _to_number(self.state.last)
+        low = _to_number(last_match)
+        high = _to_number(self.state.last)
         while low < high:
             middle = (low + high) // 2
             key = self.find_key_after(ChangePosition(*divmod(middle, 1 << 32)))
             if key is not None and matches(key):
-                last_match, low = key.position, _to_number(key.position)
+                last_match = key.position
+                low = _to_number(key.position)
             else:
                 high = middle
         return last_match

@@ -39,10 +39,12 @@ def read_snapshot_databases(definitions: Iterable[Database], scan_meta: MetaScan
                 cluster_id = keys.parse_counters_key(key)[1]
                 next_position, records = keys.unpack_value(keys.COUNTERS_VALUE, value)
                 if cluster_id in by_id:
-                    by_id[cluster_id].next_position, by_id[cluster_id].records = next_position, records
+                    by_id[cluster_id].next_position = next_position
+                    by_id[cluster_id].records = records
                 elif next_position:
                     message.allocation.dropped_clusters[cluster_id] = next_position
-            allocation, allocation_key = message.allocation, keys.allocation_key(stored.id)
+            allocation = message.allocation
+            allocation_key = keys.allocation_key(stored.id)
             for _, next_ids in scan_meta(allocation_key, allocation_key + b"\x00"):
                 allocation.next_cluster, allocation.next_index = keys.unpack_value(keys.ALLOCATION_VALUE, next_ids)
             databases.append(message)
@@ -142,7 +144,8 @@ class SnapshotReader:
 
         schema = CompiledSchema(database)
         for index in sorted(indexes, key=lambda index: index.id):
-            plan, clusters = plan_index(database.id, index), schema.list_cluster_ids(index.class_name)
+            plan = plan_index(database.id, index)
+            clusters = schema.list_cluster_ids(index.class_name)
             owners = find_irregular_key_owners(self._engine, database.id, plan, clusters, on_read)
             # Each page of records has its own owner pages, so that a change leaves the others as they are.
             pages = (

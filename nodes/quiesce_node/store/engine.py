@@ -61,13 +61,16 @@ MEMTABLE_BYTES = 32 * MEBIBYTE
 # The sizes of memtables, tables and compactions follow the space that the node keeps free for them, up to this amount.
 FULL_WORKSPACE_BYTES = 1 << 30
 # RocksDB's defaults: at these numbers of tables in level 0, it slows down writes and stops them.
-_LEVEL_0_SLOWDOWN_TABLES, _LEVEL_0_STOP_TABLES = 20, 36
+_LEVEL_0_SLOWDOWN_TABLES = 20
+_LEVEL_0_STOP_TABLES = 36
 # The minimum is a part of RESERVED_FILES.
-_MIN_OPEN_FILES, _MAX_OPEN_FILES = 512, 16_384
+_MIN_OPEN_FILES = 512
+_MAX_OPEN_FILES = 16_384
 _INFO_LOG_BYTES = 4 * MEBIBYTE
 _LINK_ATTEMPTS = 5
 # A table is compacted if so many of so many neighbouring entries are tombstones. A seek steps over them in about 20 ms.
-_DENSE_TOMBSTONES, _TOMBSTONE_WINDOW = 36_000, 40_000
+_DENSE_TOMBSTONES = 36_000
+_TOMBSTONE_WINDOW = 40_000
 _READ_AHEAD_BYTES = 128 << 10
 # Between the number of a linked WAL and the length that belongs to the checkpoint, as in `000008.first-512.log`.
 _WAL_LENGTH_INFIX = ".first-"
@@ -162,7 +165,8 @@ class Engine:
         # The tables of each column family, and the number of RocksDB's version that they belong to.
         self._tables: dict[str, tuple[int, Sequence[Table]]] = {}
         self._cursors: weakref.WeakSet[Cursor] = weakref.WeakSet()
-        self._cache, self._workspace_bytes = Cache(cache_bytes), workspace_bytes
+        self._cache = Cache(cache_bytes)
+        self._workspace_bytes = workspace_bytes
         access = AccessType.read_only(False) if read_only else AccessType.read_write()
         if read_only and not (directory / "CURRENT").exists():
             raise DamagedStore(path=directory, detail="it does not contain a store")

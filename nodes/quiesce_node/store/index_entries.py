@@ -122,7 +122,8 @@ def reconcile_with_writes(engine: Engine, index: IndexPlan, entries: dict[bytes,
         DuplicateKey: a write has given a key to another record, and the index is no DICTIONARY.
         InvalidRequest: a key belongs to another index.
     """
-    first, last = min(entries), max(entries)
+    first = min(entries)
+    last = max(entries)
     if not all(key.startswith(index.prefix) and keys.is_index_entry(key) for key in (first, last)):
         raise InvalidRequest(detail=f"a step of the build has keys that do not belong to index `{index.name}`")
     changes: dict[bytes, bytes | None] = dict(entries)
@@ -179,13 +180,15 @@ def pay_for_entries(
         InvalidDocument: a record has too many keys in this index, or in all indexes of its class.
     """
     field_positions = {name: position for position, name in enumerate(dict.fromkeys(index.names))}
-    read_fields, prices = make_field_reader(list(field_positions)), ClassPrices(0, [index], (), field_positions)
+    read_fields = make_field_reader(list(field_positions))
+    prices = ClassPrices(0, [index], (), field_positions)
     checks_keys = checks_keys and _needs_key_check(schema, index)
     for key, value in rows:
         _, cluster, position = keys.RECORD.unpack(key)
         _, kind, body = keys.split_record(value)
         if checks_keys and (plan := schema.get_cluster_plan(cluster)) and plan.read_fields:
-            read_fields, prices = plan.read_fields, plan.prices
+            read_fields = plan.read_fields
+            prices = plan.prices
         budget.pay_for_class(prices)
         budget.pay_for_stored_record(len(value))
         if kind == RecordKind.RECORD_KIND_DOCUMENT:

@@ -20,7 +20,8 @@ from quiesce_core._native import RunBuffer, RunMerger
 from quiesce_node.store.index_entries import build_duplicate_key_error, build_key_extractor
 
 # The memory for the entries that are sorted at once, which form a run, and for a block of each run during the merge.
-RUN_BYTES, BLOCK_BYTES = 32 << 20, 16 << 10
+RUN_BYTES = 32 << 20
+BLOCK_BYTES = 16 << 10
 # About 8,000 entries with numbers as keys. A node applies a batch without interruption, and writes wait meanwhile.
 BATCH_BYTES = 224 << 10
 
@@ -73,7 +74,8 @@ class IndexSorter:
             self._file.close()
 
     def _write_run(self, blocks: list[bytes]) -> None:
-        lengths, crcs = array("I", map(len, blocks)), array("I", map(zlib.crc32, blocks))
+        lengths = array("I", map(len, blocks))
+        crcs = array("I", map(zlib.crc32, blocks))
         self._runs.append(self._read_run(self._file.tell(), lengths, crcs))
         self._file.writelines(blocks)
 

@@ -46,7 +46,8 @@ from quiesce_node.store.restore_workers import (
 from quiesce_node.store.store import Store
 
 # The data for one table file, before compression.
-MIN_TABLE_BYTES, MAX_TABLE_BYTES = 8 << 20, 128 << 20
+MIN_TABLE_BYTES = 8 << 20
+MAX_TABLE_BYTES = 128 << 20
 
 
 class UnfitIndex(Exception):
@@ -54,7 +55,9 @@ class UnfitIndex(Exception):
 
     def __init__(self, database: str, index: str, detail: str) -> None:
         super().__init__(database, index, detail)
-        self.database, self.index, self.detail = database, index, detail
+        self.database = database
+        self.index = index
+        self.detail = detail
 
 
 class StoreLoader:
@@ -152,7 +155,8 @@ class StoreLoader:
             self._hash_sums[database_id, cluster] += int.from_bytes(checksum)
         else:
             segments = self._hash_segments(database_id, cluster, segments)
-        key_prefix, remaining = keys.CLUSTER.pack(database_id, cluster), iter(segments)
+        key_prefix = keys.CLUSTER.pack(database_id, cluster)
+        remaining = iter(segments)
         for first in remaining:
             table_segments = self._take_table_segments(database_id, cluster, chain([first], remaining))
             path = self._allocate_table_path()

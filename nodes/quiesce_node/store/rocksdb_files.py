@@ -126,7 +126,8 @@ def validate_log(data: bytes) -> LogEnd:
         end = offset + _HEADER.size + length
         if record_type <= _MAX_TYPE and length <= block_remainder - _HEADER.size and end <= len(data):
             if compute_masked_crc32c(data[offset + 6 : end]) == crc:
-                records, offset = records + 1, end
+                records = records + 1
+                offset = end
                 continue
             if not any(data[offset:]):
                 # Space that was reserved and never used.

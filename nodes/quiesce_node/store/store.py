@@ -99,7 +99,8 @@ class Store:
             with self._write_lock:
                 published, spare_iterators = self._pin_published_state()
                 cleanup.callback(self._unpin_state, published, spare_iterators)
-                state, engine = published.state, published.generation.engine
+                state = published.state
+                engine = published.generation.engine
                 if state.change_log is None:
                     raise reasons.change_log_off()
                 cursor = Cursor(engine.open_iterator(CHANGES, KEYS_END))
@@ -380,7 +381,8 @@ def find_current_directory(directory: Path, files: StoreFileSystem | None = None
     Raises:
         DamagedStore: CURRENT is missing or damaged, or names a directory that does not exist.
     """
-    files, current = files or StoreFileSystem(), directory / CURRENT_FILE
+    files = files or StoreFileSystem()
+    current = directory / CURRENT_FILE
     existing_names = [entry.name for entry in files.list_directories(directory)]
     if not files.exists(current):
         if any(name != FIRST_GENERATION for name in existing_names):

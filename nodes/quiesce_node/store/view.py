@@ -95,8 +95,11 @@ class StoreView:
     def close(self) -> None:
         """Release the state. A running scan ends with an error."""
         # Drop all references to the store, because the view object itself may live longer.
-        release, self._release, self._snapshots = self._release, None, None
-        iterators, self._iterators = self._iterators, {}
+        release = self._release
+        self._release = None
+        self._snapshots = None
+        iterators = self._iterators
+        self._iterators = {}
         if release is not None:
             # Iterators that a running scan uses cannot be used by another view.
             release(iterators if len(iterators) == self._iterator_count else None)
@@ -294,7 +297,8 @@ class StoreView:
         for key in index_keys:
             match = LookupMatch()
             remaining_bytes -= _MATCH_BYTES
-            earlier_rids, known_rids[key] = known_rids.get(key), []
+            earlier_rids = known_rids.get(key)
+            known_rids[key] = []
             for count, rid in enumerate(
                 self._read_stored_rids(plan.unique, key) if earlier_rids is None else earlier_rids
             ):
@@ -334,8 +338,10 @@ class StoreView:
         plan = plan_index(schema.id, schema.get_queryable_index(request.index_name))
         response = ReadRangesResponse(index=self.index)
         limit = min(request.limit or INDEX_PAGE_ENTRIES, INDEX_PAGE_ENTRIES)
-        has_records, rid_bytes = not request.entries_only, keys.ENTRY_RID.size
-        size, last_key = _MATCH_BYTES, b""
+        has_records = not request.entries_only
+        rid_bytes = keys.ENTRY_RID.size
+        size = _MATCH_BYTES
+        last_key = b""
         with closing(self._scan_index_ranges(plan, request)) as rows:
             for count, (key, entry_value) in enumerate(rows):
                 cluster, position = rid = keys.ENTRY_RID.unpack(entry_value if plan.unique else key[-rid_bytes:])
@@ -361,7 +367,8 @@ class StoreView:
         """Yield the entries that a request has not seen yet. Their keys lack the prefix of the index."""
         ranges = []
         for key_range in reversed(request.ranges) if request.descending else request.ranges:
-            begin, end = index.prefix + key_range.begin, index.prefix + key_range.end
+            begin = index.prefix + key_range.begin
+            end = index.prefix + key_range.end
             if request.after and request.descending:
                 end = min(end, index.prefix + request.after)
             elif request.after:

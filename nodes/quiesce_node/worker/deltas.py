@@ -61,7 +61,8 @@ def encode_segment(
     if not records or len(raw) > SEGMENT_BYTES:
         return EncodedSegment(compress(raw, compression))
     if base is not None:
-        row, full = base.row, base.row.full_frame
+        row = base.row
+        full = base.row.full_frame
         if (frame := compress_delta(raw, base.signature, full.digest)) is None:
             raise VersionReused(
                 f"a record in page {row.page} of record cluster {row.cluster} has changed without a new version"

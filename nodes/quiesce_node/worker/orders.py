@@ -47,11 +47,13 @@ def enter_worker(checkpoint: Path, parent: Parent[Any]) -> Iterator[tuple[Yieldi
     set_parent_death_signal(signal.SIGTERM)
     lower_disk_priority()
     orders = parent.iter_orders(WorkerOrder)
-    throttle, cache = YieldingThrottle(0), CheckpointCache(checkpoint)
+    throttle = YieldingThrottle(0)
+    cache = CheckpointCache(checkpoint)
 
     def apply_order(order: WorkerOrder) -> None:
         throttle.set_rate(order.rate_limit)
-        throttle.has_clients, throttle.is_drained = order.has_clients, order.is_drained
+        throttle.has_clients = order.has_clients
+        throttle.is_drained = order.is_drained
 
     def follow_orders() -> None:
         for order in orders:

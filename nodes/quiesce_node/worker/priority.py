@@ -124,7 +124,8 @@ class YieldingThrottle(Throttle):
         return cores if self.is_drained else min(cores, 1 if self.has_clients else 2)
 
     def _compute_pause_s(self) -> float:
-        had_clients, self._had_clients = self._had_clients, self.has_clients and not self.is_drained
+        had_clients = self._had_clients
+        self._had_clients = self.has_clients and not self.is_drained
         if not self._had_clients:
             return 0.0
         run_ns, wait_ns = self._timer.measure_ns()
@@ -165,7 +166,8 @@ class ProcessorTimer:
 
     def measure_ns(self) -> tuple[int, int]:
         """Return both times since the last call, or since the start of the process. They are never negative."""
-        earlier_ns, self._times_ns = self._times_ns, read_thread_times_ns(self._pid)
+        earlier_ns = self._times_ns
+        self._times_ns = read_thread_times_ns(self._pid)
         run_ns = wait_ns = 0
         for thread, (thread_run_ns, thread_wait_ns) in self._times_ns.items():
             earlier_run_ns, earlier_wait_ns = earlier_ns.get(thread, (0, 0))

@@ -109,7 +109,8 @@ async def _supervise(
     child: Child[Report], reader: asyncio.Task[Report], choose_order: Callable[[], WorkerOrder], *, may_starve: bool
 ) -> bool:
     """Tell a worker each change of its order until `reader` ends. Return False if the worker starves before."""
-    share, sent_order = ProcessorShare(child.pid), None
+    share = ProcessorShare(child.pid)
+    sent_order = None
     try:
         while not reader.done():
             if (order := choose_order()) != sent_order and child.send_order(order):

@@ -62,7 +62,9 @@ def create_snapshot(task: CheckpointTask[TakeSnapshotRequest], parent: Parent[Sn
 
     The coordinator has announced the job in the repository, so collectors spare the objects that the worker finds.
     """
-    request, database_names, started_ms = task.request, tuple(task.request.databases), clock_ms()
+    request = task.request
+    database_names = tuple(task.request.databases)
+    started_ms = clock_ms()
     address = resolve_shared_repository(request.repository)
     reporter = SnapshotReporter(parent, get_link(strip_profile(address)), request.stall_ms / 1000 or None)
 

@@ -161,7 +161,8 @@ class CheckpointWorkers:
 
     def capture_digests(self, epoch: int, store: Store, executor: Executor) -> None:
         """Keep the digests of the current state. The applier calls this at a checkpoint, so `executor` reads them."""
-        state, self._digests = store.state, None
+        state = store.state
+        self._digests = None
         if self.node_id not in state.diverged.named_at:
             self._digests = epoch, executor.submit(CheckpointDigests, state, store.open_view())
 
@@ -199,7 +200,8 @@ class CheckpointWorkers:
         return get_drained_node_id(self.get_lease()) == self.node_id
 
     def _take_early_start(self) -> asyncio.Task[tuple[Child[Any], bool]] | None:
-        start, self._early_start = self._early_start, None
+        start = self._early_start
+        self._early_start = None
         return start
 
     async def _stop_unused_worker(self) -> None:
@@ -247,7 +249,8 @@ class CheckpointWorkers:
     async def _run_worker(
         self, program: WorkerProgram[Report], task: CheckpointTask[_Request], on_report: Callable[[Report], None]
     ) -> None:
-        request, worker = task.request, self._running[program]
+        request = task.request
+        worker = self._running[program]
 
         def choose_order() -> WorkerOrder:
             self._check_lease(request)
@@ -278,6 +281,7 @@ class CheckpointWorkers:
         return CheckpointTask(request, path, log_position, self.node_id, self.cluster_id, f"quiesce {__version__}")
 
     def _check_lease(self, request: _Request) -> None:
-        lease, needs_own_lease = self.get_lease(), isinstance(request, TakeSnapshotRequest)
+        lease = self.get_lease()
+        needs_own_lease = isinstance(request, TakeSnapshotRequest)
         if lease is None or lease.epoch != request.epoch or (needs_own_lease and lease.node_id != self.node_id):
             raise LeaseLost(epoch=request.epoch)

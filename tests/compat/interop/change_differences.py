@@ -104,7 +104,8 @@ def _evaluate_on_records(run_select: RunSelect, *expressions: Expression) -> lis
 
 
 def _inspect_assignment(assignment: Assignment, declared: PropertyDefinition, run_select: RunSelect) -> Iterator[str]:
-    path, expression = assignment.path, assignment.value
+    path = assignment.path
+    expression = assignment.value
     if assignment.operator != "=":
         expression = Arithmetic(assignment.operator[0], path, expression)
         yield from find_known_differences(expression, run_select)

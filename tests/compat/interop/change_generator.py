@@ -166,7 +166,8 @@ class ChangeGenerator(SqlGenerator):
 
     def _generate_graph_change(self) -> str:
         choose = self._random.choice
-        source, destination = self._generate_vertices(), self._generate_vertices()
+        source = self._generate_vertices()
+        destination = self._generate_vertices()
         vertices, clauses = self._generate_selection("T")
         edge_clauses = choose(("", "", " WHERE i = 1", " WHERE i > 0 LIMIT 2", " WHERE out.k < in.k"))
         return choose(

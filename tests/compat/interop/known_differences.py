@@ -109,7 +109,8 @@ def _lost_links(one: Difference, side: ExportContext) -> bool:
     if re.fullmatch(_LINK, left):
         return right == "null" and not side.holds(left)
     if _LINK_LIST.fullmatch(left) and _LINK_LIST.fullmatch(right):
-        written, stayed = re.findall(_LINK, left), re.findall(_LINK, right)
+        written = re.findall(_LINK, left)
+        stayed = re.findall(_LINK, right)
         # Only those before the first link to a record are removed. So a dangling link may be both removed and kept.
         from_first_record = list(dropwhile(lambda link: not side.holds(link), written))
         return stayed in (from_first_record, [link for link in written if side.holds(link) or link in stayed])
@@ -178,7 +179,8 @@ def _flat(one: Difference, side: ExportContext) -> bool:
 
 
 def _quotes_in_schema(one: Difference, side: ExportContext) -> bool:
-    left, right = one.left or "", one.right or ""
+    left = one.left or ""
+    right = one.right or ""
     return one.kind == "class" and "custom_fields" in one.path and right == left.replace('\\"', '\\\\\\"')
 
 
@@ -186,7 +188,8 @@ def _texts_in_schema(one: Difference, side: ExportContext) -> bool:
     """Whether a default value or a pattern lost its double quotes, which an export of Quiesce writes otherwise."""
     if one.kind != "class" or one.left is None:
         return False
-    left, right = json.loads(one.left), json.loads(one.right or "null")
+    left = json.loads(one.left)
+    right = json.loads(one.right or "null")
     if one.path.endswith(".default_value"):
         return '"' in left and replace_double_quotes_in_default(left) == right
     return one.path.endswith(".regexp") and '"' in left and escape_double_quotes_in_regexp(left) == right

@@ -398,7 +398,8 @@ def _inspect_comparison(operator: str, left: Any, right: Any) -> Iterator[str]:
 
 def _inspect_pair(operator: str, left: Any, right: Any, whole: Any, *, is_nested: bool) -> Iterator[str]:
     """Inspect two values that a comparison may compare. `whole` is its right operand, which contains `right`."""
-    left_type, right_type = get_type(left), get_type(right)
+    left_type = get_type(left)
+    right_type = get_type(right)
     if left is None or right is None:
         return
     if is_number(left) and is_number(right):

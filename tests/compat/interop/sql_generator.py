@@ -181,7 +181,8 @@ class SqlGenerator:
 
     def literal(self, kind: str | None = None, *, rare: float = 0.12) -> str:
         """Return a literal. `rare` is the probability of a value that some fields of this kind cannot store."""
-        kind, choose = self._resolve_kind(kind), self._random.choice
+        kind = self._resolve_kind(kind)
+        choose = self._random.choice
         if kind in _RARE_LITERALS and self._chance(rare):
             return choose(_RARE_LITERALS[kind])
         if kind in _ITEM_KINDS:
@@ -318,7 +319,8 @@ class SqlGenerator:
                     f"SELECT {self._fill(choose(_AGGREGATE_FORMS), 1)} AS v{', count(*)' * self._chance(0.3)} {source}"
                 )
             case "group":
-                key, aggregate = self.expression(depth=1), self._fill(choose(_AGGREGATE_FORMS), 0)
+                key = self.expression(depth=1)
+                aggregate = self._fill(choose(_AGGREGATE_FORMS), 0)
                 return f"SELECT {key} AS g, {aggregate} AS v {source} GROUP BY g"
             case "order":
                 order = f"ORDER BY v {choose(('ASC', 'DESC'))}, k{choose(('', ' DESC'))}"

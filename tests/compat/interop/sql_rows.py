@@ -88,7 +88,8 @@ _SCALAR_DECODERS: dict[str, Callable[[Any], Any]] = {
 
 
 def _decode_engine_value(typed: dict[str, Any]) -> Any:
-    kind, value = typed["type"], typed["value"]
+    kind = typed["type"]
+    value = typed["value"]
     if kind in ("LIST", "SET"):
         items = [_decode_engine_value(item) for item in value]
         if kind == "LIST":
@@ -179,7 +180,8 @@ def _typed(value: Any) -> list[Any]:
 
 
 def _engine_value(typed: dict[str, Any]) -> list[Any]:
-    kind, value = typed["type"], typed["value"]
+    kind = typed["type"]
+    value = typed["value"]
     if kind == "LINK" and isinstance(value, dict):
         # A whole record from a subquery. Quiesce gives its id; see docs/sql.md.
         return [kind, value["rid"]]

@@ -41,9 +41,11 @@ def compare(engine: OrientDbEngine, world: str, session: ConsoleSession) -> list
     assert len(pieces) >= 50
     for piece in pieces:
         statement = parse_statement(piece.text)
-        expected, found = run_on_orientdb(statement, engine.sql(world, piece.text)), run_on_quiesce(statement, session)
+        expected = run_on_orientdb(statement, engine.sql(world, piece.text))
+        found = run_on_quiesce(statement, session)
         if _OF_NO_ORDER.search(piece.text):
-            expected, found = normalize_order(expected), normalize_order(found)
+            expected = normalize_order(expected)
+            found = normalize_order(found)
         if isinstance(statement, Select) and not statement.order_by:
             # In any order.
             expected, found = sorted(expected), sorted(found)  # type: ignore[arg-type]

@@ -83,9 +83,11 @@ class DatabasePair:
         after = self.read_engine_records()
         if statement is None:
             return "refused", refusal, after
-        expected, stored = describe_records(after, before), describe_records(self.memory.read_all(), before)
+        expected = describe_records(after, before)
+        stored = describe_records(self.memory.read_all(), before)
         if get_returning(statement) is None:
-            expected["count"], stored["count"] = run_on_orientdb(statement, engine_rows), result.count
+            expected["count"] = run_on_orientdb(statement, engine_rows)
+            stored["count"] = result.count
         else:
             expected["rows"], stored["rows"] = (
                 list(map(format_engine_row, engine_rows)),

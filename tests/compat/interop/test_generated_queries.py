@@ -82,8 +82,10 @@ def compare_queries(
 ) -> Iterator[tuple[str, str]]:
     """Yield the verdict on each query of a seed, with the details."""
     with engine.database(f"queries{seed}", storage="MEMORY") as name, cluster.client(timeout_s=60) as client:
-        random, rids = Random(seed), load_databases(engine, cluster, directory, name, seed)
-        generator, clauses = IndexQueryGenerator(random, rids), ClauseQueryGenerator(random, rids)
+        random = Random(seed)
+        rids = load_databases(engine, cluster, directory, name, seed)
+        generator = IndexQueryGenerator(random, rids)
+        clauses = ClauseQueryGenerator(random, rids)
         generators = (generator.index_query, generator.query, generator.query, clauses.clause_query)
         memory = SqlDatabase()
         memory.load_records(
@@ -92,7 +94,8 @@ def compare_queries(
         )
         for statement in INDEXES:
             client.database(name).command(statement)
-        run_select, run_indexed = partial(run_query, memory), client.database(name).query
+        run_select = partial(run_query, memory)
+        run_indexed = client.database(name).query
         schema = Schema(client.raw.get_definition(name))
         for number in range(count):
             text = generators[number % len(generators)]()

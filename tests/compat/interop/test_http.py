@@ -115,7 +115,8 @@ def quiesce(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 def test_both_servers_give_the_same_responses(orientdb: int, quiesce: int) -> None:
     for port in (orientdb, quiesce):
         assert send_request(port, "POST", "/database/shop/memory").status == 200
-    found, wrong = [], []
+    found = []
+    wrong = []
     for *request, reason in [*((*one, "") for one in SAME), *DIFFERENT, ("GET", "/disconnect", None, {}, "")]:
         method, path, body, headers = request
         theirs, ours = (

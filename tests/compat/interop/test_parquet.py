@@ -122,7 +122,8 @@ def list_sums(schema: Schema, class_name: str, engine: Engine) -> Iterator[tuple
     if schema.is_subclass(class_name, "E"):
         types |= dict.fromkeys(("out", "in"), ("LINK", ""))
     for name, (property_type, linked_type) in types.items():
-        ours, column = f"`{name}`", f"{engine.quote}{name}{engine.quote}"
+        ours = f"`{name}`"
+        column = f"{engine.quote}{name}{engine.quote}"
         yield f"count({ours})", f"count({column})", 0
         if property_type in _NUMBERS:
             # We add FLOATs in 32 bits, as OrientDB does. The engines add them in 64 bits, and in any order.

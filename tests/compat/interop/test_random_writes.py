@@ -51,7 +51,8 @@ def test_the_export_of_orientdb_removes_dangling_links_at_the_start_of_a_list(
             dangling, link = (record.rid for record in database.write([create({}, class_name="Item")] * 2))
             lists = {"twice": LinkList([link, link]), "mixed": LinkList([dangling, link, dangling])}
             database.write([create(lists, class_name="Item"), delete(dangling)])
-        ours, theirs = passages.take_out("lists"), tmp_path / "theirs.json.gz"
+        ours = passages.take_out("lists")
+        theirs = tmp_path / "theirs.json.gz"
     finally:
         passages.drop("lists")
     with engine.database("lists", storage="MEMORY"):

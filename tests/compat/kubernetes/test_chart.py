@@ -20,7 +20,8 @@ from tests.compat.kubernetes.box import Box, CommandFailed, read_commands
 
 pytestmark = pytest.mark.timeout(1800, func_only=True)
 
-REGISTRY, S3_ENDPOINT = "10.77.0.1:5000", "endpoint=http://10.77.0.1:9000"
+REGISTRY = "10.77.0.1:5000"
+S3_ENDPOINT = "endpoint=http://10.77.0.1:9000"
 QUIESCE = "kubectl exec deployment/quiesce-coordinator -- quiesce"
 UPGRADE = "helm upgrade quiesce deploy/helm/quiesce --reset-then-reuse-values"
 INSTALLATION = "From nothing to a backup"

@@ -77,7 +77,8 @@ def record_cluster(name: str, expected: Mapping[str, object]) -> Iterator[tuple[
         directory = Path(scratch)
         use_test_certificate(directory / "certificates")
         cluster = Cluster(directory, size=1)
-        key, recovery_key = directory / "cluster.key", directory / "recovery.key"
+        key = directory / "cluster.key"
+        recovery_key = directory / "recovery.key"
         run_command("repository", "init", cluster.repository, "--key-file", key, "--recovery-key-file", recovery_key)
         os.environ |= {"QUIESCE_KEY_FILE": str(key), "QUIESCE_CLUSTER": cluster.addresses}
         with cluster, cluster.client() as client:

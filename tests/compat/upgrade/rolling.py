@@ -65,7 +65,8 @@ class Upgrade:
 
     def _check(self) -> None:
         """Make a backup that all replicas confirm. It must have exactly the acknowledged writes before it."""
-        began, field = time.monotonic(), self._field
+        began = time.monotonic()
+        field = self._field
         field.expect(field.all_serve, _SERVES_S, "every node serves")
         field.expect(field.answers, _SERVES_S, "a coordinator answers")
         # On a busy machine, a backup does not wait for the slowest replica.

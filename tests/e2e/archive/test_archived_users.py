@@ -31,7 +31,8 @@ from tests.support.e2e.users import is_accepted, run_json
 from tests.support.errors import raises_error
 from tests.support.nodes.accounts import read_accounts
 
-OLD_PASSWORD, NEW_PASSWORD = "correct horse", "battery staple"
+OLD_PASSWORD = "correct horse"
+NEW_PASSWORD = "battery staple"
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,8 @@ class Source:
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
-    directory, key = tmp_path_factory.mktemp("source"), generate_key()
+    directory = tmp_path_factory.mktemp("source")
+    key = generate_key()
     (directory / "key").write_text(key)
     create_repository(str(directory / "repository"), {"test": key}, 1)
     cluster = Cluster(directory, size=1, coordinator_options={"spool-directory": str(directory / "spool")})
@@ -65,7 +67,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
         patch.setenv(failpoints.ENVIRONMENT, f"drill.replay.after@{directory / 'drill-paused'}")
         with cluster, cluster.client() as client:
             make_database(client, people=3)
-            users, tokens = client.users, {}
+            users = client.users
+            tokens = {}
             users.create("ada", password=OLD_PASSWORD, roles=["admin"])
             for name in ("unchanged", "deleted", "revoked", "locked", "demoted"):
                 users.create(name, roles=["writer"])
@@ -87,7 +90,8 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
 
 
 def test_restore_at_end_has_the_last_users_passwords_and_revocations(source: Source, tmp_path: Path) -> None:
-    authority, options = Path(os.environ["QUIESCE_CA"]), {"repository": str(source.cluster.repository)}
+    authority = Path(os.environ["QUIESCE_CA"])
+    options = {"repository": str(source.cluster.repository)}
     with Cluster(tmp_path, size=2, await_restore=True, coordinator_options=options) as restored:
         restored.wait_until_awaiting_restore()
         members = (f"--member={node}={address}" for node, address in restored.members.items())

@@ -37,7 +37,8 @@ def site(production: Production) -> Production:
 def test_commands_and_page_read_a_time_between_snapshots(site: Production, page: Page) -> None:  # noqa: F811
     with site.connect_application() as client:
         client.database(DATABASE).command("UPDATE Person SET name = 'Good' WHERE number < 5")
-        good, good_time = contents(client), str(format_rfc3339(clock_ms()))
+        good = contents(client)
+        good_time = str(format_rfc3339(clock_ms()))
         events = client.database(DATABASE).watch(progress=True)
         next(events)
         client.database(DATABASE).command("UPDATE Person SET name = 'Wrong'")
@@ -72,7 +73,8 @@ def test_commands_and_page_read_a_time_between_snapshots(site: Production, page:
     site.run("snapshots", "diff", "--at", good_time, "--database", DATABASE)
     with site.connect_application() as client:
         assert contents(client, "copy") == good
-        first, second = site.run_json("snapshots", "show", "latest")["id"], site.back_up()
+        first = site.run_json("snapshots", "show", "latest")["id"]
+        second = site.back_up()
         client.database(DATABASE).command("DELETE FROM Person WHERE number = 0")
     wait_for_site_archive(site)
     drill = site.run_json("drill", second)["drill"]
@@ -104,7 +106,8 @@ def write_pairs(client: Client, first: int, confirmed: list[ConfirmedWrite], los
 
 @pytest.mark.promise("P15", "P17", fault="the site is lost under load")
 def test_loss_of_all_machines_under_load_costs_only_seconds(site: Production) -> None:
-    confirmed, lost = list[ConfirmedWrite](), threading.Event()
+    confirmed = list[ConfirmedWrite]()
+    lost = threading.Event()
     with site.connect_application() as client:
         for first in (1_000_000, 2_000_000, 3_000_000):
             threading.Thread(target=write_pairs, args=(client, first, confirmed, lost), daemon=True).start()

@@ -167,7 +167,8 @@ def test_lost_file_of_a_summarized_group_raises_an_alarm_and_starts_a_snapshot(
 
 @pytest.mark.promise("P19", fault="objects are lost or damaged in both copies")
 def test_copy_fills_its_holes_and_damage_costs_only_what_depends_on_it(tmp_path: Path) -> None:
-    first, offsite = tmp_path / "repository", tmp_path / "offsite"
+    first = tmp_path / "repository"
+    offsite = tmp_path / "offsite"
     with open_shop(tmp_path, repositories=["offsite"], coordinator_options={"scrub-period": "4s"}) as shop:
         shop.run("policies", "update", CONTINUOUS_POLICY, "--copy-to", "offsite")
         shop.insert("a")
@@ -222,7 +223,8 @@ def test_disks_that_were_set_back_stop_backups_until_a_new_history_begins(
     tmp_path: Path, coordinator_survives: bool
 ) -> None:
     with open_shop(tmp_path) as shop:
-        cluster, node = shop.cluster, shop.cluster.nodes[1]
+        cluster = shop.cluster
+        node = shop.cluster.nodes[1]
         node.stop()
         old_copy = shutil.copytree(cluster.data(1), tmp_path / "old-copy")
         cluster.start()

@@ -49,7 +49,8 @@ from tests.support.e2e.web import build_patient_web_daemon
 
 pytestmark = [pytest.mark.timeout(600)]
 # The database of the clients. Complete backups are of EMPTY, so that they are short.
-SHOP, EMPTY = "shop", "empty"
+SHOP = "shop"
+EMPTY = "empty"
 ITEMS = 2_500
 PASSWORD = secrets.token_hex(8)
 FIRST_ITEM = records_pb2.GetRequest(database=SHOP, ids=[records_pb2.RecordId(cluster=6, position=0)])
@@ -213,7 +214,9 @@ def plain_reads(stack: contextlib.ExitStack, target: str, config: Mapping[str, A
 def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client) -> Callable[[], None]:
     """Return a function that writes a record, and then sends each kind of read to one node, without the library."""
     channel = stack.enter_context(blocking_channel(address))
-    records, databases, audit = RecordsStub(channel), DatabasesStub(channel), AuditStub(channel)
+    records = RecordsStub(channel)
+    databases = DatabasesStub(channel)
+    audit = AuditStub(channel)
 
     def read() -> None:
         rid = client.database(SHOP).write([create({}, class_name="Sale")])[0].rid
@@ -238,7 +241,8 @@ def reads_of_one_node(stack: contextlib.ExitStack, address: str, client: Client)
 @pytest.mark.parametrize("role", ["follower", pytest.param("leader", marks=pytest.mark.long)])
 @pytest.mark.promise("P2")
 def test_short_requests_succeed_during_a_backup(cluster: Cluster, web: Web, role: str) -> None:
-    leader, follower = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    follower = cluster.followers()[0]
     with contextlib.ExitStack() as stack:
         client = stack.enter_context(cluster.client())
         all_nodes = f"ipv4:{cluster.addresses}"
@@ -346,7 +350,8 @@ def wait_for_long_read(cluster: Cluster, client: Client) -> int:
 
 @pytest.mark.promise("P2")
 def test_update_finishes_on_the_drained_node(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    backed_up, write = threading.Event(), ClientDatabase.write_records
+    backed_up = threading.Event()
+    write = ClientDatabase.write_records
 
     def write_and_pause(database: ClientDatabase, *arguments: Any, **options: Any) -> Any:
         written = write(database, *arguments, **options)

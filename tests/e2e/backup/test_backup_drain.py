@@ -40,7 +40,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 
 def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> None:
-    stop, failures, answered = threading.Event(), list[QuiesceError](), list[int]()
+    stop = threading.Event()
+    failures = list[QuiesceError]()
+    answered = list[int]()
     with cluster.client() as client:
         writer = Writer(client, first=10_000_000)
         reader = threading.Thread(target=read_until, args=(client, stop, failures, answered), daemon=True)
@@ -86,7 +88,8 @@ def test_no_client_fails_and_manifest_records_the_drain(cluster: Cluster) -> Non
 
 @pytest.mark.long
 def test_next_backup_uses_another_replica_and_requested_leader_steps_down(cluster: Cluster) -> None:
-    first, second = Backup(cluster).end(), Backup(cluster).end()
+    first = Backup(cluster).end()
+    second = Backup(cluster).end()
     assert first.backup.node_id != second.backup.node_id
     leader = cluster.leader()
     third = Backup(cluster, node_id=leader).end()

@@ -47,7 +47,8 @@ def test_writes_continue_with_one_node_drained_and_another_dead(cluster: Cluster
 
 @pytest.mark.promise("P4", fault="the leader is killed while another node is drained")
 def test_writes_continue_if_leader_dies_while_another_node_is_drained(cluster: Cluster, people: Client) -> None:
-    leader, drained = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    drained = cluster.followers()[0]
     lease = people.admin.acquire_lease(drained, "a test", "to be short of one", 600)
     until(lambda: _serving(cluster, drained) == node_pb2.SERVING_STATE_DRAINED, 10, "the node drained")
     cluster.nodes[leader].kill()

@@ -21,7 +21,8 @@ from tests.support.e2e.backup import Backup, read_until
 from tests.support.e2e.people import DATABASE, Writer, check_all, contents, make_database, person
 
 # 5 MB of records: two seconds and more at the limit below.
-RECORDS, RECORD_BYTES = 2_400, 2_000
+RECORDS = 2_400
+RECORD_BYTES = 2_000
 LIMIT = 2_000_000
 _TURNS = itertools.count(1)
 
@@ -44,7 +45,9 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 @contextmanager
 def load(cluster: Cluster) -> Iterator[None]:
     """Write and read continuously. No call may fail, and no acknowledged write may be lost."""
-    stop, failures, answered = threading.Event(), list[QuiesceError](), list[int]()
+    stop = threading.Event()
+    failures = list[QuiesceError]()
+    answered = list[int]()
     with cluster.client() as client:
         # Numbers are unique, also from one test to the next.
         writers = [Writer(client, first=1_000_000 * next(_TURNS)) for _ in range(3)]

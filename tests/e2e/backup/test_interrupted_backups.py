@@ -76,7 +76,8 @@ class Site:
 
 @contextmanager
 def run_site(s3: S3Server, directory: Path, *, outage_s: float, min_bytes_per_s: float = 20e6) -> Iterator[Site]:
-    prefix, key = os.urandom(8).hex(), generate_key()
+    prefix = os.urandom(8).hex()
+    key = generate_key()
     (directory / "key").write_text(key)
     with pytest.MonkeyPatch.context() as patch, running_proxy(s3.endpoint) as proxy:
         patch.setenv("QUIESCE_KEY_FILE", str(directory / "key"))

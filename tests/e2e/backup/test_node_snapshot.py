@@ -20,7 +20,8 @@ from quiesce_core.snapshot.manifest import decode_manifest
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, refusal, typed, wait_until_all_serve
 from tests.support.errors import raises_error
 
-SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
+SERVING = node_pb2.SERVING_STATE_SERVING
+DRAINED = node_pb2.SERVING_STATE_DRAINED
 BODIES = [b"%d" % number * 100 for number in range(3_000)]
 
 pytestmark = pytest.mark.usefixtures("real_children")

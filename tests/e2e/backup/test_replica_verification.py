@@ -71,7 +71,9 @@ def touch(cluster: Cluster, rid: RID, seen: int) -> None:
 def test_every_voter_keeps_its_checkpoint_as_long_as_the_lease(cluster: Cluster, people: Client) -> None:
     write_people(people, 200)
     open_repository(str(cluster.repository), create=True)
-    admin, daemon, out = people.admin, connect_daemon_calls(people), cluster.followers()[0]
+    admin = people.admin
+    daemon = connect_daemon_calls(people)
+    out = cluster.followers()[0]
     lease = admin.acquire_lease(out, "test", "a test", 600)
 
     def epochs() -> list[list[int] | None]:
@@ -159,7 +161,8 @@ def test_diverged_replica_stays_out_of_service_until_it_agrees(cluster: Cluster,
     cluster.nodes[chosen].start()
     until(lambda: refuses_reads(cluster, chosen), 30, "the diverged node is out of service after its restart")
     with cluster.client() as client:
-        right, database_id = contents(client), client.raw.get_definition(DATABASE).id
+        right = contents(client)
+        database_id = client.raw.get_definition(DATABASE).id
     assert not any(b"Qerson" in body for _, body in right.values())
 
     # Each backup reports it again, and drains no further replica.

@@ -41,7 +41,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 def test_two_replicas_give_the_same_pages_and_content_id(cluster: Cluster, people: Client) -> None:
     write_people(people, 5000)
     one, other = cluster.followers()
-    first, second = backup(cluster, one), backup(cluster, other, "elsewhere")
+    first = backup(cluster, one)
+    second = backup(cluster, other, "elsewhere")
     assert (first.node_id, second.node_id) == (one, other)
     assert first.content_id == second.content_id
     assert second.pages_uploaded == second.pages, "the second repository was empty: all of it was written anew"

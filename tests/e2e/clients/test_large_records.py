@@ -31,7 +31,8 @@ def node(tmp_path: Path) -> Iterator[Cluster]:
 
 @pytest.fixture
 def web(node: Cluster, tmp_path: Path) -> Iterator[Web]:
-    [port], log = free_ports(1), tmp_path / "web.log"
+    [port] = free_ports(1)
+    log = tmp_path / "web.log"
     daemon = build_patient_web_daemon(["--cluster", node.addresses, "--listen", f"127.0.0.1:{port}"], log)
     daemon.start()
     try:

@@ -121,7 +121,8 @@ def test_writers_of_unrelated_edges_never_conflict(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch, edges: int
 ) -> None:
     vertices = client.database("graph").command(f"INSERT INTO V (n) VALUES {', '.join(['(1)'] * 2 * CLIENTS)}").records
-    write, sent_writes = AsyncRawClient.write, []
+    write = AsyncRawClient.write
+    sent_writes = []
 
     async def count_write(
         self: AsyncRawClient, database: str, operations: Sequence[Operation], **options: Any

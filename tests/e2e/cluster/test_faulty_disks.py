@@ -81,7 +81,8 @@ def test_disk_error_stops_node_without_data_loss(
     cluster: Cluster, people: Client, shim: Path, monkeypatch: pytest.MonkeyPatch, rule: str, flushes: bool, named: str
 ) -> None:
     node = cluster.followers()[0]
-    daemon, rules = cluster.nodes[node], cluster.directory / "rule"
+    daemon = cluster.nodes[node]
+    rules = cluster.directory / "rule"
     daemon.stop()
     with monkeypatch.context() as environment:
         environment.setenv("LD_PRELOAD", str(shim))

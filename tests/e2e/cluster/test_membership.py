@@ -42,7 +42,8 @@ def test_every_node_is_replaced_one_by_one_under_writers(tmp_path: Path) -> None
     with Cluster(tmp_path, spare=3) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=500)
         writers = hammer(client, count=2)
-        lost, leader = cluster.followers()[0], cluster.leader()
+        lost = cluster.followers()[0]
+        leader = cluster.leader()
         # Its machine burns down: another one takes its place under another id.
         cluster.nodes[lost].kill()
         shutil.rmtree(cluster.data(lost))

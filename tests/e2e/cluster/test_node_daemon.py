@@ -30,7 +30,8 @@ from quiesce_core.repository import open_repository
 from tests.support.e2e.raw import collected, leader_of, raw_nodes, read_to_end, refusal, typed, wait_until_all_serve
 from tests.support.errors import raises_error
 
-SERVING, DRAINED = node_pb2.SERVING_STATE_SERVING, node_pb2.SERVING_STATE_DRAINED
+SERVING = node_pb2.SERVING_STATE_SERVING
+DRAINED = node_pb2.SERVING_STATE_DRAINED
 OUT = (node_pb2.SERVING_STATE_DRAINING, DRAINED)
 
 

@@ -21,7 +21,8 @@ class Starter:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         ports = free_ports(2)
-        self.port, self.data = ports[0], directory / "data"
+        self.port = ports[0]
+        self.data = directory / "data"
         self.members = {node: f"127.0.0.1:{port}" for node, port in enumerate(ports, 1)}
         self.daemons: list[Daemon] = []
 

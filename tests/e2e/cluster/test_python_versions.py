@@ -21,9 +21,11 @@ from tests.support.e2e.pythons import python_with_quiesce
 from tests.support.nodes import entries
 
 # Unicode 16 folds the first letter to the second one. In Unicode 14 they are not related.
-CAPITAL, SMALL = "\ua7cb", "\u0264"
+CAPITAL = "\ua7cb"
+SMALL = "\u0264"
 # Unicode 14 has neither.
-EMOJI, DIGIT = "\U0001fae8", "\U00011f53"
+EMOJI = "\U0001fae8"
+DIGIT = "\U00011f53"
 
 
 def run(python: str, *arguments: str | Path) -> str:
@@ -56,7 +58,8 @@ def count(client: Client, name: str) -> int:
 @pytest.mark.long
 @pytest.mark.timeout(600)
 def test_nodes_on_python_3_11_and_3_14_agree_and_restore_on_both(tmp_path: Path) -> None:
-    older, newer = python_with_quiesce("3.11"), python_with_quiesce("3.14")
+    older = python_with_quiesce("3.11")
+    newer = python_with_quiesce("3.14")
     cluster = Cluster(tmp_path, repositories=["from-1", "from-3"])
     for node, python in {1: older, 2: older, 3: newer}.items():
         cluster.nodes[node] = Daemon(cluster.nodes[node].arguments, cluster.nodes[node].log, python=python)

@@ -78,7 +78,8 @@ def test_state_transfer_resumes_after_two_interruptions(tmp_path: Path) -> None:
         for writer in writers:
             writer.end()
         assert [writer.failures for writer in writers] == [[]] * len(writers)
-        offers, sent = logged(cluster, "checkpoint offered"), logged(cluster, "checkpoint sent")
+        offers = logged(cluster, "checkpoint offered")
+        sent = logged(cluster, "checkpoint sent")
         assert len(logged(cluster, "checkpoint made")) == len(sent) == 1
         assert len(offers) >= 3
         # Nothing that was there came again.
@@ -113,7 +114,9 @@ def test_node_is_replaced_although_writes_are_faster_than_the_transfer(tmp_path:
         cluster.client(timeout_s=120) as client,
         ThreadPoolExecutor(1) as executor,
     ):
-        rids, bodies, ended = create_items(client, records), {}, threading.Event()
+        rids = create_items(client, records)
+        bodies = {}
+        ended = threading.Event()
         # It fills the log quickly even on a slow machine, and does not make the store larger.
         padding = update(rids[0], {"@class": "V", "text": "x" * (log_bytes // 16)})
         lost, successor = cluster.followers()

@@ -95,7 +95,8 @@ def read_tree(directory: Path) -> dict[Path, tuple[int, bytes]]:
 def test_older_data_directory_is_refused_unchanged_and_moves_by_snapshot(tmp_path: Path) -> None:
     shutil.unpack_archive(TOO_OLD_ARCHIVE, tmp_path)
     cluster = Cluster(tmp_path, size=1)
-    old, new = (tmp_path / "node").rename(cluster.data(1)), tmp_path / "new"
+    old = (tmp_path / "node").rename(cluster.data(1))
+    new = tmp_path / "new"
     # A command that took the lock would create this file again.
     (old / "lock").unlink()
     before = read_tree(old)

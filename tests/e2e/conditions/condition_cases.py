@@ -108,7 +108,8 @@ def list_daemons(site: Production, role: str) -> list[Daemon]:
 
 def add_startup_code(host: Host, role: str, code: str) -> None:
     """Let Python run code before a stopped daemon, whenever it starts."""
-    daemon, directory = host.daemons[role], host.root / f"{role}-startup"
+    daemon = host.daemons[role]
+    directory = host.root / f"{role}-startup"
     directory.mkdir(exist_ok=True)
     (directory / "sitecustomize.py").write_text(code)
     through = ["env", f"PYTHONPATH={directory}"]
@@ -131,7 +132,8 @@ def fill_disk(directory: Path, *, leave_fraction: float) -> Path:
     """Write a file that leaves a part of a small disk free, and return it."""
     if not directory.is_mount():
         pytest.skip("needs root, and the right to mount a small tmpfs")
-    usage, file = shutil.disk_usage(directory), directory / "filler"
+    usage = shutil.disk_usage(directory)
+    file = directory / "filler"
     with file.open("wb") as stream:
         os.posix_fallocate(stream.fileno(), 0, usage.free - int(leave_fraction * usage.total))
     return file
@@ -179,7 +181,8 @@ def start_coordinators_with_another_cluster(site: Production) -> Case:
         site.start(*daemons)
         until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in daemons), 30, text)
 
-    nodes, coordinators = list_daemons(site, "node"), list_daemons(site, "coordinator")
+    nodes = list_daemons(site, "node")
+    coordinators = list_daemons(site, "coordinator")
     for daemon in (*coordinators, *nodes):
         daemon.stop()
     # Without `repository`, empty nodes form a new cluster.
@@ -237,8 +240,10 @@ def drain_node(site: Production) -> Case:
 
 @provokes(ConditionKind.STATE_TRANSFER_SLOW, "2")
 def write_faster_than_a_state_transfer(site: Production) -> Case:
-    nodes, late_node = list_daemons(site, "node"), get_host(site, 2).daemons["node"]
-    options, done = ["--checkpoint-rate=256KiB", "--log-retention=1MiB"], threading.Event()
+    nodes = list_daemons(site, "node")
+    late_node = get_host(site, 2).daemons["node"]
+    options = ["--checkpoint-rate=256KiB", "--log-retention=1MiB"]
+    done = threading.Event()
 
     def keep_writing() -> None:
         while not done.wait(0.1):
@@ -305,7 +310,8 @@ while "quiesce_node.scrub.worker" in sys.orig_argv and os.path.exists({flag!r}):
 
 @provokes(ConditionKind.NODE_DAMAGED, "2")
 def remove_page_stamp(site: Production) -> Case:
-    host, stamps = get_host(site, 2), dict[bytes, bytes | None]()
+    host = get_host(site, 2)
+    stamps = dict[bytes, bytes | None]()
     # Not in `system`: the next write of a coordinator would stamp the page again.
     with site.connect_application() as client:
         key_range = keys.get_database_range(client.raw.get_definition("people").id)
@@ -345,10 +351,8 @@ def empty_store_manifest(site: Production) -> Case:
 def change_record_in_store(site: Production) -> Case:
     host = get_host(site, 3)
     with site.connect_application() as client:
-        database_id, record = (
-            client.raw.get_definition("people").id,
-            next(iter(client.database("people").scan(class_name="Person"))),
-        )
+        database_id = client.raw.get_definition("people").id
+        record = next(iter(client.database("people").scan(class_name="Person")))
     restart_node(site, host, "--no-self-repair")
 
     def change_record(engine: Engine) -> None:
@@ -388,7 +392,8 @@ def advance_clock(site: Production) -> Case:
 @provokes(ConditionKind.CLOCK_SKEW, "{subnet}.2:7100")
 def advance_clock_of_standby(site: Production) -> Case:
     host = get_host(site, 2)
-    flag, startup_file = host.root / "clock-is-ahead", host.root / "coordinator-startup/sitecustomize.py"
+    flag = host.root / "clock-is-ahead"
+    startup_file = host.root / "coordinator-startup/sitecustomize.py"
     flag.touch()
     host.daemons["coordinator"].stop()
     site.wait_for_coordinator()
@@ -446,7 +451,8 @@ def hold_view(site: Production, node: int, database: str) -> Iterator[None]:
         grpc.access_token_call_credentials(site.application_token),
     )
     with grpc.secure_channel(f"{site.subnet}.{node}:7101", credentials) as channel:
-        records, done = RecordsStub(channel), threading.Event()
+        records = RecordsStub(channel)
+        done = threading.Event()
         call = records.OpenView(OpenViewRequest(database=database))
         request = ScanRequest(database=database, whole_database=True, limit=1, view=next(call).view)
 
@@ -781,7 +787,8 @@ def set_back_all_disks(site: Production) -> Case:
 @provokes(ConditionKind.CHANGE_TIME_AHEAD, runs_last=True)
 def advance_most_clocks_for_a_moment(site: Production) -> Case:
     create_continuous_policy(site, "--repository", "offsite")
-    hosts, flag = [get_host(site, 1), get_host(site, 2)], site.operator / "clocks-are-ahead"
+    hosts = [get_host(site, 1), get_host(site, 2)]
+    flag = site.operator / "clocks-are-ahead"
     flag.touch()
     for host in hosts:
         host.daemons["node"].stop()
@@ -884,7 +891,8 @@ def delete_manifest(site: Production) -> Case:
 
 @provokes(ConditionKind.SNAPSHOT_DAMAGED, LOCAL)
 def damage_base_of_delta(site: Production) -> Case:
-    repository, key_file = get_local_repository(site), format_key_option(site)[1]
+    repository = get_local_repository(site)
+    key_file = format_key_option(site)[1]
     with site.connect_application() as client:
         [first_rid, *_] = make_database(client, 500, database="deltas")
         site.run("backup", "--repository", LOCAL, "--full")

@@ -42,7 +42,9 @@ Severities = dict[tuple[str, str], str]
 _CASES_IN_CI = ("suspend_node", "delete_manifest")
 # The cases mostly wait, so several sites share them.
 _SITE_COUNT = 3
-_METRICS_PORT, _WEB_PORT, _PASSWORD = 7200, 2480, "a password of the tests"
+_METRICS_PORT = 7200
+_WEB_PORT = 2480
+_PASSWORD = "a password of the tests"
 # Python runs this at the start of the coordinators. With the real waits, each case would take a minute more.
 _SHORT_WAITS = """
 from quiesce_coordinator.health import monitor
@@ -149,7 +151,8 @@ def open_watched_site(directory: Path) -> Iterator[Views]:
         arguments = ("users", "create", "watcher", "--role", "monitor", "--password-file", "-")
         assert not quiesce(*arguments, script=_PASSWORD, environment=site.environment).code
 
-        node, repository = get_host(site, 3).daemons["node"], get_local_repository(site)
+        node = get_host(site, 3).daemons["node"]
+        repository = get_local_repository(site)
         for daemon in (*list_daemons(site, "coordinator"), node):
             daemon.stop()
         repository.parent.mkdir()

@@ -99,7 +99,8 @@ def check_recovered_cluster(site: HelmSite) -> None:
 
 def test_lost_site_recovers_with_old_kit_after_key_rotation(site: HelmSite) -> None:
     write_and_back_up(site, 100)
-    key_file, old_kit = str(site.node_pods[0].root / "key" / "repository.key"), site.kit.read_bytes()
+    key_file = str(site.node_pods[0].root / "key" / "repository.key")
+    old_kit = site.kit.read_bytes()
     for address in (site.repository, site.offsite):
         site.run("repository", "keys", "rotate", address, str(site.kit), "--yes", QUIESCE_KEY_FILE=key_file)
     site.kit.write_bytes(old_kit)
@@ -189,7 +190,8 @@ def test_web_server_has_only_the_rights_of_its_users(site: HelmSite, tmp_path: P
 
     context = ssl.create_default_context(cafile=authority)
     context.check_hostname = False
-    https_handler, cookie_handler = urllib.request.HTTPSHandler(context=context), urllib.request.HTTPCookieProcessor()
+    https_handler = urllib.request.HTTPSHandler(context=context)
+    cookie_handler = urllib.request.HTTPCookieProcessor()
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), https_handler, cookie_handler)
 
     def fetch(path: str, body: bytes | None = None, **headers: str) -> str:

@@ -96,7 +96,8 @@ def test_trial_restore_lets_its_operator_in_without_a_password(tmp_path: Path) -
     """The backup has users but no `admin`, and the current context has the same addresses with another authority."""
     shutil.unpack_archive(max(ARCHIVES.glob("continuous-*")), tmp_path)
     environment = user_environment() | {"QUIESCE_KEY_FILE": str(tmp_path / "recovery.key")}
-    data, port = tmp_path / "restored", free_port_range(2)
+    data = tmp_path / "restored"
+    port = free_port_range(2)
     options = (f"--repository={tmp_path / 'repository'}", f"--data={data}", "--nodes=1", f"--first-port={port}")
     answer = quiesce("restore", "--at=end", *options, environment=environment)
     assert answer.code == 0, answer.error

@@ -72,7 +72,8 @@ class Writer(threading.Thread):
 
     def _change(self, number: int) -> None:
         self._random.shuffle(self._alive)
-        changed, gone = self._alive[:BATCH], self._alive[BATCH : BATCH + 5]
+        changed = self._alive[:BATCH]
+        gone = self._alive[BATCH : BATCH + 5]
         values = [-number - n for n in range(len(changed))]
         fields = [{"@class": "Thing", "v": value, "w": -value} for value in values]
         answer = self.client.database("load").write([*map(update, changed, fields), *map(delete, gone)])

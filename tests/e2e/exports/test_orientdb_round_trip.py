@@ -60,7 +60,8 @@ async def differences(cluster: Cluster, path: Path, database: str) -> list[str]:
 
 @pytest.mark.promise("P10")
 def test_the_export_of_an_imported_export_is_the_same(cluster: Cluster, tmp_path: Path) -> None:
-    source, texts = ROOT / "examples" / "all-types-3.2.34.json.gz", []
+    source = ROOT / "examples" / "all-types-3.2.34.json.gz"
+    texts = []
     for name in ("first", "second"):
         done(cluster, "import", str(source), "--database", name)
         source = tmp_path / f"{name}.json.gz"

@@ -61,7 +61,9 @@ def export_amount(directory: Path, *source: str) -> int:
 
 def test_export_under_writes_has_whole_transactions(node: Cluster, tmp_path: Path) -> None:
     with node.client(timeout_s=120) as client, ThreadPoolExecutor(1) as threads:
-        rids, ended, confirmed = create_accounts(client), threading.Event(), [0]
+        rids = create_accounts(client)
+        ended = threading.Event()
+        confirmed = [0]
 
         def write_until_ended() -> None:
             while not ended.is_set():

@@ -117,7 +117,8 @@ def test_transfer_errors_reach_caller_unchanged(cluster: Cluster, tmp_path: Path
 
 @pytest.mark.long
 def test_options_and_skip_report_are_forwarded(cluster: Cluster, tmp_path: Path) -> None:
-    path, skipped = tmp_path / "x.json.gz", tmp_path / "skipped"
+    path = tmp_path / "x.json.gz"
+    skipped = tmp_path / "skipped"
     text = gzip.decompress(WORLD.read_bytes()).replace(b'"iso":"AF"', b'"iso":"AD"')
     path.write_bytes(gzip.compress(text, 1))
     more = ("--include-class=Country", "--on-error=skip", "--skipped", str(skipped), "--preserve-cluster-ids=false")

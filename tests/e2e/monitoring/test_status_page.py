@@ -156,7 +156,8 @@ def test_snapshot_shows_what_differs_and_its_commands_recover_it(site: Productio
             client.database("people").command(statement)
         client.drop_database("orders")
     create_user(site, "bob", "--role", "reader", "--database", "people")
-    changes, databases = page.get_by_role("region", name="Changes"), page.get_by_label("Database")
+    changes = page.get_by_role("region", name="Changes")
+    databases = page.get_by_label("Database")
     verdict = changes.locator(".verdict")
 
     with page.expect_response("**/status/health") as health:
@@ -284,7 +285,8 @@ def use_repositories_view(page: Page, site: Production) -> None:
     stored_bytes = site.run_json("repository", "check", site.repository)["stored_bytes"]
     open_view(page, "Repositories")
     default, offsite = (page.locator("tbody tr").nth(index).get_by_role("cell") for index in (0, 1))
-    today, protection = re.compile("^today"), ["encrypted", "locked for 1 d"]
+    today = re.compile("^today")
+    protection = ["encrypted", "locked for 1 d"]
     expect(default).to_have_text([format_size(stored_bytes), "1", today, *protection, POLICY, "–"])
     copies = f"{POLICY}, from default: 1"
     expect(offsite).to_have_text([re.compile("iB$"), "2", today, *protection, SECOND_POLICY, copies])

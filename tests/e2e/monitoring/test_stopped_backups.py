@@ -30,7 +30,8 @@ from tests.support.http_receiver import HttpReceiver, running_receiver
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.xdist_group("stopped-backups")]
 
-HOUR_S, DAY_S = 3_600, 86_400
+HOUR_S = 3_600
+DAY_S = 86_400
 # These policies have a repository of the same name in a directory.
 DIRECTORY_POLICIES = ("unmounted", "exchanged", "unwritable", "damaged")
 HOURLY_POLICIES = ("healthy", "paused", "deleted", "dropped", *DIRECTORY_POLICIES)
@@ -230,7 +231,8 @@ def expire_coordinator_certificates(site: WatchedSite) -> Iterator[None]:
         for directory in site.production.operator.parent.glob("*/etc/quiesce/certs/coordinator-*"):
             issue_certificate(site.production.operator / NAME / "certs", directory.name, directory, days=days)
 
-    coordinators, text = list_daemons(site.production, "coordinator"), ConditionKind.CLUSTER_UNREACHABLE
+    coordinators = list_daemons(site.production, "coordinator")
+    text = ConditionKind.CLUSTER_UNREACHABLE
     counts = {daemon: daemon.log.read_text().count(text) for daemon in coordinators}
     issue_certificates(5 / DAY_S)
     until(lambda: all(daemon.log.read_text().count(text) > counts[daemon] for daemon in coordinators), 30, "expiry")

@@ -61,7 +61,8 @@ def wrong_data(reader: ProductionReader) -> None:
 
 
 def repository_damaged(reader: ProductionReader) -> None:
-    client, pack = reader.site.s3.client(), list_objects(reader.site.s3, "packs/")[0]
+    client = reader.site.s3.client()
+    pack = list_objects(reader.site.s3, "packs/")[0]
     content = client.get_object(Bucket=LOCKED_BUCKET, Key=pack)["Body"].read()
     client.put_object(Bucket=LOCKED_BUCKET, Key=pack, Body=content[:100].ljust(len(content), b"x"))
     reader.follow("docs/runbooks/repository-damaged.md")
@@ -89,7 +90,8 @@ def node_lost(reader: ProductionReader) -> None:
 
 def disk_full(reader: ProductionReader) -> None:
     host = get_host(reader, 1)
-    node, disk = host.daemons["node"], host.data.parent
+    node = host.daemons["node"]
+    disk = host.data.parent
     node.stop()
     with mount_small_disk(disk, "600m"):
         if not disk.is_mount():
@@ -163,7 +165,8 @@ def ransomware(reader: ProductionReader) -> None:
 
 
 def key_leaked(reader: ProductionReader) -> None:
-    site, authority = reader.site, reader.site.operator / "shop/certs"
+    site = reader.site
+    authority = reader.site.operator / "shop/certs"
 
     def distribute_authority() -> None:
         for file in (site.application_ca, *site.operator.parent.glob("*/etc/quiesce/**/ca.crt")):
@@ -228,7 +231,8 @@ def test_runbooks(incidents: tuple[Callable[[ProductionReader], None], ...], tmp
 def test_production_guide_then_runbook_keeps_writes_users_and_alarms(tmp_path: Path) -> None:
     """P15, for an operator who does only what the two pages say."""
     with open_site_reader(tmp_path, installed=False) as reader:
-        site, receiver = reader.site, reader.site.alarm_receiver
+        site = reader.site
+        receiver = reader.site.alarm_receiver
         reader.follow("docs/guide/production.md")
         assert "no webhook" not in site.run("doctor")
 

@@ -41,7 +41,8 @@ def test_one_record_is_read_from_a_snapshot_and_recovered(site: Production, appl
 @pytest.mark.promise("P17")
 def test_time_between_two_writes_restores_exactly(site: Production, application: Client, database: str) -> None:
     application.database(database).command("UPDATE Person SET name = 'good' WHERE number < 5")
-    good_time, good_records = format_exact_time(clock_ms()), contents(application, database)
+    good_time = format_exact_time(clock_ms())
+    good_records = contents(application, database)
     wait_for_site_archive(site)
     application.database(database).command("DELETE FROM Person WHERE number > 2")
 

@@ -24,7 +24,8 @@ from tests.support.e2e.site_data import create_token
 @pytest.mark.promise("P10")
 @pytest.mark.parametrize("version", ["1.3", "3.2.34"])
 def test_export_of_orientdb_comes_back_without_loss(site: Production, version: str) -> None:
-    original, name = EXAMPLES / f"all-types-{version}.json.gz", f"version{version[0]}"
+    original = EXAMPLES / f"all-types-{version}.json.gz"
+    name = f"version{version[0]}"
     site.run("import", str(original), "--database", name)
     site.run("export", name, f"{name}.json.gz")
     assert compare_exports(original, site.operator / f"{name}.json.gz").listed == []
@@ -66,7 +67,8 @@ def test_huge_requests_are_refused_and_the_nodes_serve(site: Production, applica
 def test_nothing_is_read_changed_or_deleted_without_the_right(site: Production, database: str) -> None:
     with Client(site.addresses, ca=site.application_ca, token="") as stranger, pytest.raises(errors.NotAuthenticated):
         contents(stranger, database)
-    reader, operator = create_token(site, "rita", "reader"), create_token(site, "olga", "operator")
+    reader = create_token(site, "rita", "reader")
+    operator = create_token(site, "olga", "operator")
     console = ("console", "--yes", "--database", database, "-c")
     refused(site.try_run(*console, "SELECT FROM Person", **operator), errors.NotAllowed)
     refused(site.try_run(*console, "DELETE FROM Person", **reader), errors.NotAllowed)
@@ -88,7 +90,8 @@ def test_statement_has_the_meaning_of_orientdb_or_is_refused(application: Client
 @pytest.mark.promise("P22", fault="a reader opens views on every node until it is refused")
 def test_greedy_reader_leaves_views_for_the_application(site: Production, application: Client, database: str) -> None:
     metadata = (("authorization", f"Bearer {create_token(site, 'greedy', 'reader')['QUIESCE_TOKEN']}"),)
-    request, views = OpenViewRequest(database=database).SerializeToString(), []
+    request = OpenViewRequest(database=database).SerializeToString()
+    views = []
 
     def open_views(channel: Any) -> None:
         for _ in range(1_000):

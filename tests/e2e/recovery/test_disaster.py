@@ -76,14 +76,16 @@ def people_of(client: Client) -> set[int]:
 @pytest.mark.timeout(240)
 @pytest.mark.long
 def test_salvage_recovers_from_loss_of_majority_under_load(tmp_path: Path, daemons: list[Daemon]) -> None:
-    new, cluster = tmp_path / "new", Cluster(tmp_path)
+    new = tmp_path / "new"
+    cluster = Cluster(tmp_path)
     with cluster, cluster.client(timeout_s=10) as client:
         make_database(client, people=500)
         writers = hammer(client)
         advanced(writers, 20)
         leader = cluster.leader()
         survivor, kept, burnt = sorted(cluster.nodes, key=lambda node_id: (node_id == leader, node_id))
-        old, address = cluster.data(survivor), cluster.members[survivor]
+        old = cluster.data(survivor)
+        address = cluster.members[survivor]
         refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is reasons.directory_in_use, refused
         for lost in (burnt, kept):
@@ -138,7 +140,8 @@ def test_salvage_survives_kill_and_rejects_live_cluster(tmp_path: Path, daemons:
             make_database(client, people=200)
         away = cluster.followers()[0]
         cluster.nodes[away].kill()
-        old, new = cluster.data(away), tmp_path / "new"
+        old = cluster.data(away)
+        new = tmp_path / "new"
         refused = quiesce("nodes", "salvage", str(old), "--data", str(new), "--yes")
         assert refused.failure is reasons.cluster_alive, refused
         assert not new.exists()
@@ -165,7 +168,8 @@ def test_rolled_back_directory_is_detected_and_excluded(tmp_path: Path) -> None:
     with Cluster(tmp_path, node_options=STABLE_LEADER) as cluster, cluster.client(timeout_s=30) as client:
         make_database(client, people=100)
         leader, (follower, _) = cluster.leader(), cluster.followers()
-        data, put_back = cluster.data(follower), cluster.nodes[follower]
+        data = cluster.data(follower)
+        put_back = cluster.nodes[follower]
         put_back.kill()
         shutil.copytree(data, tmp_path / "copy")
         put_back.start()

@@ -92,7 +92,8 @@ def test_parts_come_back_while_others_serve(production: Production) -> None:
 
 def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: list[RID]) -> None:
     database = client.database(DATABASE)
-    old_hub, old_roads = database.get([hub])[hub], read_documents(client, "Road")
+    old_hub = database.get([hub])[hub]
+    old_roads = read_documents(client, "Road")
     database.command(f"DELETE VERTEX {hub}")
     refused(site.try_run(*RECOVER, "--record", str(hub)), reasons.confirmation_required, "2,001 records")
     assert site.run(*RECOVER, "--record", str(hub), "--dry-run").count("\nrelink ") == EDGES
@@ -108,10 +109,12 @@ def check_deleted_vertex(site: Production, client: Client, hub: RID, cities: lis
 
 
 def check_wrong_update(site: Production, client: Client) -> None:
-    operator, old = create_token(site, "olga", "operator"), read_documents(client, "Person")
+    operator = create_token(site, "olga", "operator")
+    old = read_documents(client, "Person")
     database = client.database(DATABASE)
     database.command("UPDATE Person SET name = 'secret'")
-    part, overwrite = ("--class", "Person"), ("--on-conflict", "overwrite", "--yes")
+    part = ("--class", "Person")
+    overwrite = ("--on-conflict", "overwrite", "--yes")
     refused(site.try_run(*RECOVER, *part, "--yes"), reasons.records_conflict, "20 records")
     assert 'name: "secret" -> "Person 3"' in site.try_run(*RECOVER, *part, "--dry-run").output
     site.run(*RECOVER, *part, "--where", "number < 5", *overwrite)
@@ -142,9 +145,11 @@ def check_wrong_update(site: Production, client: Client) -> None:
 
 def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
     """The coordinator dies after the first step of a large part. The other one does the rest."""
-    old, paused = read_documents(client, "Item"), site.operator / "paused"
+    old = read_documents(client, "Item")
+    paused = site.operator / "paused"
     first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
-    first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
+    first = first_host.daemons["coordinator"]
+    second = second_host.daemons["coordinator"]
     client.database(DATABASE).drop_class("Item")
     first.kill()
     second.kill()
@@ -169,7 +174,8 @@ def check_dropped_class_with_takeover(site: Production, client: Client) -> None:
 
 @pytest.mark.long
 def test_drills_check_the_assertions_of_their_policy(production: Production) -> None:
-    site, operator = production, create_token(production, "olga", "operator")
+    site = production
+    operator = create_token(production, "olga", "operator")
     has_people = f"--assert={DATABASE}:SELECT count(*) > 0 FROM Person"
     refused(site.try_run("policies", "update", POLICY, has_people, **operator), NotAllowed, "read")
     refused(site.try_run("drill", has_people, **operator), NotAllowed, "read")

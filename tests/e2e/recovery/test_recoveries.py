@@ -52,7 +52,8 @@ def read_bodies(client: Client, database: str) -> dict[Any, bytes]:
 def test_whole_database_comes_back_while_others_serve(production: Production) -> None:
     site = production
     with site.connect_application() as client:
-        original, snapshot_id = contents(client, "orders"), site.back_up()
+        original = contents(client, "orders")
+        snapshot_id = site.back_up()
         writers = hammer(client, 1, LONG_PAUSE_S)
 
         orders = client.database("orders")
@@ -93,7 +94,8 @@ def test_whole_database_comes_back_while_others_serve(production: Production) ->
 
         # The next backup confirms the checksums of all replicas, and the history outlives the daemons.
         site.restart()
-        later_id, recovered = site.back_up(), contents(client, "orders")
+        later_id = site.back_up()
+        recovered = contents(client, "orders")
         site.run("recover", later_id, "--database", "orders", "--as", "again", "--yes")
         assert contents(client, "again") == recovered
         site.run("drill")
@@ -155,11 +157,13 @@ def create_hub(client: Client) -> RID:
 @pytest.mark.timeout(1_800)
 @pytest.mark.promise("P16", fault="wrong statements and drops")
 def test_each_disaster_in_the_guide_takes_one_command(production: Production) -> None:
-    site, commands = production, read_table_commands(1)
+    site = production
+    commands = read_table_commands(1)
     with site.connect_application() as client:
         hub = create_hub(client)
         site.run("backup")
-        original, writers = read_documents(client), hammer(client, 2)
+        original = read_documents(client)
+        writers = hammer(client, 2)
 
         # The whole database comes last, because its parts then need a later snapshot.
         for mistake, statement in (
@@ -195,7 +199,8 @@ def test_each_disaster_in_the_guide_takes_one_command(production: Production) ->
 @pytest.mark.long
 @pytest.mark.timeout(1_800)
 def test_each_disaster_in_the_guide_loses_no_write_with_continuous_backup(production: Production) -> None:
-    site, commands = production, read_table_commands(0)
+    site = production
+    commands = read_table_commands(0)
     commands |= {mistake: ["undo", "STATEMENT"] for mistake in ("wrong update", "deleted record")}
     turn_on_in_production(site)
     with site.connect_application() as client:
@@ -233,7 +238,9 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     # More than one window of the upload, also after the compression.
     for number in range(9):
         people.database(DATABASE).write([create(person(number, noise=os.urandom(1 << 19).hex()), class_name="Person")])
-    original, file, passphrase = read_bodies(people, DATABASE), tmp_path / "people.snapshot", tmp_path / "passphrase"
+    original = read_bodies(people, DATABASE)
+    file = tmp_path / "people.snapshot"
+    passphrase = tmp_path / "passphrase"
     passphrase.write_text("a passphrase for this test")
     addresses = ("--cluster", cluster.addresses, "--coordinator", cluster.coordinator_address)
     console = ("console", *addresses, "--database", DATABASE, "--passphrase-file", str(passphrase))
@@ -247,7 +254,8 @@ def test_console_saves_a_file_and_restores_it(cluster: Cluster, people: Client, 
     assert read_bodies(people, DATABASE) == original
 
     # The coordinator makes the checks of the command again.
-    cut, names = tmp_path / "cut.snapshot", [database.name for database in people.raw.list_databases(all=True)]
+    cut = tmp_path / "cut.snapshot"
+    names = [database.name for database in people.raw.list_databases(all=True)]
     cut.write_bytes(file.read_bytes()[:100_000])
     with Coordinator(cluster.coordinator_address) as coordinator:
         for path, error in ((file, reasons.snapshot_file_locked), (cut, reasons.damaged_snapshot_file)):

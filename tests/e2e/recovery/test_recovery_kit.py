@@ -26,7 +26,8 @@ def test_kit_stays_current_and_restores_nodes_without_key_objects(
     monkeypatch.chdir(tmp_path)
     run_ok("certs init")
     run_ok("certs issue daemon")
-    options, kit = {"certificates": str(tmp_path / "certs/daemon")}, tmp_path / "kit.toml"
+    options = {"certificates": str(tmp_path / "certs/daemon")}
+    kit = tmp_path / "kit.toml"
     monkeypatch.setenv("QUIESCE_CERTIFICATES", options["certificates"])
     monkeypatch.setenv(KEY_FILE_VARIABLE, str(tmp_path / "cluster.key"))
 

@@ -39,7 +39,8 @@ class Source:
 
 @pytest.fixture(scope="module")
 def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Source]:
-    directory, key = tmp_path_factory.mktemp("source"), generate_key()
+    directory = tmp_path_factory.mktemp("source")
+    key = generate_key()
     (directory / "key").write_text(key)
     create_repository(str(directory / "repository"), {"test": key}, 1)
     with pytest.MonkeyPatch.context() as patch:
@@ -144,7 +145,8 @@ def test_staging_and_production_refuse_each_other(source: Source, certificates: 
 
 @pytest.mark.long
 def test_no_output_has_a_hash_from_the_snapshot(source: Source, tmp_path: Path) -> None:
-    cluster, repository = source.cluster, open_repository(source.cluster.repository)
+    cluster = source.cluster
+    repository = open_repository(source.cluster.repository)
     ada, _ = read_user_table(repository, find_snapshot(repository, "latest"))
     secrets = (ada.password_hash.rpartition("$")[2], hash_token(source.tokens["kept"]))
     coordinator = f"--coordinator={cluster.coordinator_address}"

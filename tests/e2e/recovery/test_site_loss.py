@@ -131,7 +131,8 @@ def test_staging_shares_data_but_no_credentials(production: Production) -> None:
     production.run("users", "create", "application", "--role", "reader", "--no-password")
     user_token = production.run("users", "tokens", "create", "application").strip()
     contexts = json.loads((production.operator / "quiesce" / "contexts.json").read_text())["contexts"]
-    live, staging = contexts[NAME], contexts["staging"]
+    live = contexts[NAME]
+    staging = contexts["staging"]
     with Client(staging["cluster"], ca=staging["ca"], token=user_token) as client:
         assert read_databases(client) == expected
 

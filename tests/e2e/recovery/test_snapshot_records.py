@@ -70,14 +70,17 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
                 snapshots.restore("latest", new.members)
             new.wait_until_serving()
             repository = open_repository(old.repository)
-            point, verdicts = RecoveryPoint(repository, find_snapshot(repository, "latest")), Counter[str]()
+            point = RecoveryPoint(repository, find_snapshot(repository, "latest"))
+            verdicts = Counter[str]()
             with (
                 new.client() as restored,
                 Coordinator(old.coordinator_address, **get_daemon_credentials()) as coordinator,
             ):
                 for seed in SEEDS:
-                    name, generator = f"generated{seed}", SqlGenerator(Random(seed), rids[seed])
-                    served, direct = coordinator.snapshot_records.open("latest", name), point.open_database(name)
+                    name = f"generated{seed}"
+                    generator = SqlGenerator(Random(seed), rids[seed])
+                    served = coordinator.snapshot_records.open("latest", name)
+                    direct = point.open_database(name)
                     for text in (generator.query() for _ in range(QUERY_COUNT // len(SEEDS))):
                         rows = run_or_refuse(served.query, text)
                         assert rows == run_or_refuse(partial(query_point_database, direct), text), text
@@ -94,7 +97,8 @@ def test_generated_queries_give_the_rows_of_a_restored_cluster(tmp_path: Path) -
 
 
 def test_users_read_only_their_databases_and_are_audited(production: Production) -> None:
-    site, addresses = production, [f"{production.subnet}.{number}:7100" for number in (1, 2)]
+    site = production
+    addresses = [f"{production.subnet}.{number}:7100" for number in (1, 2)]
     with site.connect_application() as application:
         application.database("orders").command("DELETE FROM Person")
         write_people(application, 20_000, database="orders")

@@ -64,7 +64,8 @@ def check_wrong_update(site: Production, client: Client) -> None:
     database.command("UPDATE Person SET name = 'secret'")
     database.command(f"UPDATE {first} SET later = 1")
     database.command(f"UPDATE {second} SET name = 'corrected'")
-    expected[first]["later"], expected[second]["name"] = 1, "corrected"
+    expected[first]["later"] = 1
+    expected[second]["name"] = "corrected"
 
     # The archive cannot have all of these writes yet.
     wrong = find_last_statement(site, "--min-records", "1000", "--since", "10 minutes ago")
@@ -126,9 +127,11 @@ def check_repeated_undo_by_time(site: Production, client: Client) -> None:
 
 def check_takeover(site: Production, client: Client) -> None:
     """The coordinator dies after the first step. The other one does the rest. The undo of that is one statement."""
-    old, paused = read_documents(client, "Person"), site.operator / "paused"
+    old = read_documents(client, "Person")
+    paused = site.operator / "paused"
     first_host, second_host = (host for host in site.hosts.values() if "coordinator" in host.daemons)
-    first, second = first_host.daemons["coordinator"], second_host.daemons["coordinator"]
+    first = first_host.daemons["coordinator"]
+    second = second_host.daemons["coordinator"]
     first.kill()
     second.kill()
     client.database(DATABASE).command("DELETE FROM Person")

@@ -36,7 +36,8 @@ pytestmark = pytest.mark.timeout(600)
 @contextlib.contextmanager
 def flood(send: Callable[[], object], callers: int) -> Iterator[Counter[str]]:
     """Send a request from many threads during the block. Yield the numbers of the results."""
-    results, stop = Counter[str](), threading.Event()
+    results = Counter[str]()
+    stop = threading.Event()
 
     def write_until_stopped() -> None:
         while not stop.is_set():
@@ -108,8 +109,10 @@ def test_flood_of_costly_writes_harms_no_other_user(bystanders: Bystanders, floo
 
 @pytest.mark.long
 def test_repeated_requests_for_a_large_outcome_harm_no_other_user(bystanders: Bystanders) -> None:
-    token, cluster = bystanders.create_user("repeater", ["writer"], database="mine"), bystanders.cluster
-    metadata, reasons = (("authorization", f"Bearer {token}"),), Counter[str]()
+    token = bystanders.create_user("repeater", ["writer"], database="mine")
+    cluster = bystanders.cluster
+    metadata = (("authorization", f"Bearer {token}"),)
+    reasons = Counter[str]()
     with channel_to(cluster.members[cluster.leader()]) as channel:
         records = RecordsStub(channel)
         session_id = records.OpenSession(OpenSessionRequest(), metadata=metadata, timeout=60).session_id

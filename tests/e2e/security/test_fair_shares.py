@@ -32,7 +32,8 @@ from tests.support.e2e.bystanders import Bystanders
 from tests.support.e2e.metrics import scrape
 
 pytestmark = pytest.mark.timeout(300)
-CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
+CHECK = "/grpc.health.v1.Health/Check"
+WATCH = "/grpc.health.v1.Health/Watch"
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +111,8 @@ def test_idle_connections_to_the_internal_port(
 @pytest.mark.long
 @pytest.mark.promise("P22", fault="thousands of open calls")
 def test_health_watches_without_a_token(cluster: Cluster, bystanders: Bystanders, held: contextlib.ExitStack) -> None:
-    addresses, watches = (cluster.members[cluster.leader()], cluster.coordinator_address), []
+    addresses = (cluster.members[cluster.leader()], cluster.coordinator_address)
+    watches = []
     with bystanders.unharmed():
         for address in addresses:
             for connections in range(1, 10):
@@ -168,7 +170,8 @@ def test_cancelled_log_ins(cluster: Cluster, bystanders: Bystanders, held: conte
         "/quiesce.v1.Users/LogIn"
     )
     status_file = Path(f"/proc/{cluster.nodes[leader].pid}/status")
-    resident_bytes, password = [read_resident_bytes(status_file)], secrets.token_hex(8)
+    resident_bytes = [read_resident_bytes(status_file)]
+    password = secrets.token_hex(8)
 
     def hang_up() -> None:
         request = LogInRequest(name=secrets.token_hex(5), password=password)

@@ -247,10 +247,8 @@ async def empty_elements(address: str, methods: list[str]) -> object:
     """
     async with Connection(address) as connection:
         for method in methods:
-            stream, size = (
-                connection.call(method),
-                REQUEST_BYTES_BY_METHOD.get(method, REQUEST_BYTES + len(EMPTY_FIELD)),
-            )
+            stream = connection.call(method)
+            size = REQUEST_BYTES_BY_METHOD.get(method, REQUEST_BYTES + len(EMPTY_FIELD))
             await connection.send(stream, message(EMPTY_FIELD * (size // len(EMPTY_FIELD))), end=True)
             await connection.end_of(stream, DEADLINE_S)
     return None
@@ -299,7 +297,8 @@ def run_attack(attack: Attack, methods: dict[str, list[str]], begun: Event) -> N
 )
 @pytest.mark.promise("P13", fault="hostile requests")
 async def test_other_clients_are_served(attack: Attack, cluster: Cluster, methods: dict[str, list[str]]) -> None:
-    others, memory = Others(cluster), Memory(cluster)
+    others = Others(cluster)
+    memory = Memory(cluster)
     async with others.calling(), memory.sampled():
         await others.served()
         with attacked(attack, methods) as begun:

@@ -47,7 +47,8 @@ def declare(client: Client, class_name: str, regexps: list[str]) -> None:
 
 @pytest.mark.promise("P13", fault="costly patterns and requests")
 def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cluster, bystanders: Bystanders) -> None:
-    token, stop = bystanders.create_user("attacker", ["developer"], database="attacked"), threading.Event()
+    token = bystanders.create_user("attacker", ["developer"], database="attacked")
+    stop = threading.Event()
     uncountable = b"\x18" + b"\x80" * 9 + b"\x02" + b"\x12\x00" * 12_000_000
     with bystanders.connect(token) as attacker, channel_to(cluster.members[cluster.leader()]) as leader:
         write: Any = leader.unary_unary("/quiesce.v1.Records/Write")
@@ -79,7 +80,8 @@ def test_costly_patterns_and_uncountable_requests_harm_no_other_user(cluster: Cl
 @pytest.mark.long
 def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystanders: Bystanders) -> None:
     token = bystanders.create_user("leaked", ["reader"], database="secrets")
-    metadata, node_id = (("authorization", f"Bearer {token}"),), cluster.leader()
+    metadata = (("authorization", f"Bearer {token}"),)
+    node_id = cluster.leader()
     request = OpenViewRequest(database="secrets", consistency=READ_CONSISTENCY_STALE)
     others = [node for other_id, node in cluster.nodes.items() if other_id != node_id]
     with channel_to(cluster.members[node_id]) as channel:
@@ -118,7 +120,8 @@ def test_node_that_is_cut_off_ends_the_reads_of_users(cluster: Cluster, bystande
 @pytest.mark.long
 def test_user_cannot_close_the_session_that_another_is_opening(cluster: Cluster, bystanders: Bystanders) -> None:
     metadata = (("authorization", f"Bearer {bystanders.create_user('guesser', ['writer'], database='guessed')}"),)
-    victim_token, stop = bystanders.create_user("victim", ["writer"], database="wanted"), threading.Event()
+    victim_token = bystanders.create_user("victim", ["writer"], database="wanted")
+    stop = threading.Event()
     with channel_to(cluster.members[cluster.leader()]) as leader:
         records: Any = RecordsStub(leader)
 

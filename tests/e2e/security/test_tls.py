@@ -37,7 +37,8 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def cluster(certificates: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    directory, options = tmp_path_factory.mktemp("cluster"), {"certificates": str(certificates / "daemon")}
+    directory = tmp_path_factory.mktemp("cluster")
+    options = {"certificates": str(certificates / "daemon")}
     key = directory / "key"
     key.write_text(generate_key())
     with pytest.MonkeyPatch.context() as patch:
@@ -83,7 +84,8 @@ def test_a_node_with_the_certificate_of_another_authority_or_node_is_refused(clu
     issue_certificate(tmp_path, "daemon", tmp_path / "daemon", days=1)
     node = cluster.nodes[3]
     option = node.arguments.index("--certificates") + 1
-    right, node.arguments[option] = node.arguments[option], str(tmp_path / "daemon")
+    right = node.arguments[option]
+    node.arguments[option] = str(tmp_path / "daemon")
     node.kill()
     node.start()
     until(lambda: "its certificate is refused" in node.log.read_text(), 30, "node 3 names the reason")

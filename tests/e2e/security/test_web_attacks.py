@@ -38,7 +38,9 @@ from tests.support.e2e.bystanders import DATABASE, Bystanders
 from tests.support.http_requests import FIELD_NAMES, JSON_VALUES, TEXTS, HttpRequest, generate_requests, list_routes
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
-_PASSWORD, _OWNER, _ATTACKER = "correct horse", "127.0.0.5", "127.0.0.9"
+_PASSWORD = "correct horse"
+_OWNER = "127.0.0.5"
+_ATTACKER = "127.0.0.9"
 _GENERATE_ONLY: dict[str, Any] = {"phases": [Phase.generate], "suppress_health_check": list(HealthCheck)}
 
 
@@ -50,7 +52,8 @@ class AttackedSite:
     """A cluster with bystanders, and its web server."""
 
     def __init__(self, cluster: Cluster, directory: Path) -> None:
-        self.cluster, self.bystanders = cluster, Bystanders(cluster)
+        self.cluster = cluster
+        self.bystanders = Bystanders(cluster)
         self.port, self.grpc_port = free_ports(2)
         self.authority = create_authority(directory)
         issue_certificate(directory, "web", directory / "web", days=60)

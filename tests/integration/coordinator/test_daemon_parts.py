@@ -20,8 +20,10 @@ from tests.support.coordinator.parts import new_repository
 
 async def test_backups_of_a_policy_are_copied_and_pruned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(daemon, "schedule_forced_exit", lambda: None)
-    client, stop = BackupCluster(tmp_path).async_client, asyncio.Event()
-    here, there = new_repository(tmp_path / "here"), new_repository(tmp_path / "there")
+    client = BackupCluster(tmp_path).async_client
+    stop = asyncio.Event()
+    here = new_repository(tmp_path / "here")
+    there = new_repository(tmp_path / "there")
     settings = {
         "listen": f"127.0.0.1:{free_ports(1)[0]}",
         "cluster": (await client.admin.members()).members[0].address,

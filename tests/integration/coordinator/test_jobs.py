@@ -42,7 +42,8 @@ class Site:
     """A cluster whose jobs cannot end until `gate` is set."""
 
     def __init__(self, directory: Path) -> None:
-        self.cluster, self.repository = BackupCluster(directory), new_repository(directory)
+        self.cluster = BackupCluster(directory)
+        self.repository = new_repository(directory)
         self.drilled_repository = new_repository(directory / "drilled")
         put_snapshot(self.drilled_repository, "s1")
         self.temporary = FakeTemporaryCluster()
@@ -57,7 +58,8 @@ class Site:
         yield JobProgress(job=Job(state=JOB_STATE_SUCCEEDED))
 
     async def start_coordinator(self, **options: Any) -> LeadingJobs:
-        client, processes = self.cluster.async_client, Mock(run=self.run_recovery, choose_snapshot=AsyncMock())
+        client = self.cluster.async_client
+        processes = Mock(run=self.run_recovery, choose_snapshot=AsyncMock())
         handlers = [
             RecoveryHandler(client, processes, AdmissionController("")),
             DrillHandler(client, AnyRepositories(self.drilled_repository), lambda: self.temporary, DrillTimeouts()),
@@ -125,7 +127,8 @@ async def test_each_kind_has_its_rights(
     tmp_path: Path, kind: str, role: Any, databases: list[str], cancels: str
 ) -> None:
     jobs = (await Site(tmp_path).start_coordinator()).jobs
-    service, request = JobsService(jobs), JobRequest(job_id=await jobs.start(build_job(kind)))
+    service = JobsService(jobs)
+    request = JobRequest(job_id=await jobs.start(build_job(kind)))
     CALLER.set(caller := Caller.from_user(User(roles=[role], databases=databases)))
     listed = (await service.List(ListJobsRequest(), None)).jobs
     if kind in ("recovery", "undo") and databases == ["other"]:

@@ -122,11 +122,14 @@ def measure_usage(cluster: WeekCluster) -> ResourceUsage:
 async def simulate_week(
     cluster: WeekCluster, location: str
 ) -> tuple[list[ResourceUsage], list[BackupPolicy], Counter[str], int]:
-    repository, published = open_repository(location), 0
+    repository = open_repository(location)
+    published = 0
     # Seconds in the product, and a renewal each: a week of them would take most of the time of this test.
     leading = LeadingJobs(cluster, timeouts=DEADLINES, ttl_ms=2 * HOUR, repository=location)
     context = make_context(cluster, leading.snapshots, unix_ms)
-    leadership, jobs, policies = leading.leadership, leading.jobs, context.policies
+    leadership = leading.leadership
+    jobs = leading.jobs
+    policies = context.policies
     scheduler = Scheduler(context, jobs, lambda *_: None)
     await cluster.async_client.create_database("shop")
     works = [asyncio.create_task(leadership.run()), asyncio.create_task(jobs.run_as_leader())]
@@ -204,7 +207,9 @@ async def test_resource_usage_stops_growing_with_ten_policies(tmp_path: Path) ->
     assert all(one.policies == len(SPECS) for one in sights)
     assert all(len(policy.events) <= EVENT_LIMIT for policy in policies)
     # The histories of the policies are not full before the fifth day.
-    third, fifth, later = sights[2], sights[4], sights[3:]
+    third = sights[2]
+    fifth = sights[4]
+    later = sights[3:]
     assert max(one.bytes for one in later) < 1.15 * third.bytes
     assert max(one.largest for one in sights) < 16 << 10
     assert max(one.blocks for one in later) < third.blocks + 2_500, [one.blocks for one in sights]

@@ -101,7 +101,8 @@ def _requests_without_threads() -> AbstractContextManager[object]:
 
 class _Checker:
     def __init__(self, world: World, site: Site) -> None:
-        self.world, self.site = world, site
+        self.world = world
+        self.site = site
         self.lineages = LineageModel(world, site)
         self.answers: Counter[str] = Counter()
         self._restored: dict[tuple[str, ChangePosition], Records] = {}
@@ -118,7 +119,8 @@ class _Checker:
 
     def list_good_indexes(self, cluster: Cluster) -> set[int]:
         """Return the log indexes that undamaged changes reach from an undamaged snapshot."""
-        archived, good = self.list_archived_indexes(cluster), set()
+        archived = self.list_archived_indexes(cluster)
+        good = set()
         for snapshot in cluster.snapshots:
             index = snapshot.indexes[0]
             while index in archived and all(map(self.site.is_intact, snapshot.names)):
@@ -189,7 +191,8 @@ class _Checker:
             assert records == self.world.foreign_snapshots[point.snapshot_id], f"{text} joins two histories"
             return None
         cluster = self.find_cluster(point.snapshot_id)
-        target, states = parse_target(text), cluster.states
+        target = parse_target(text)
+        states = cluster.states
         if target.time_ms:
             expected = [state.records for state in states if state.true_ms <= target.time_ms][-1:]
             if not self.has_all_jumps(cluster):
@@ -226,7 +229,8 @@ class _Checker:
 
     def check_clusters(self, *, is_checked: bool) -> None:
         # Nothing changes meanwhile, so the targets can share a window. The status has its own.
-        shared, own = compute_window(self.site.repository), compute_window(self.site.repository)
+        shared = compute_window(self.site.repository)
+        own = compute_window(self.site.repository)
         with patch("quiesce_core.repository.snapshots.targets.compute_window", lambda _: shared):
             for cluster in self.world.clusters:
                 if cluster.files:
@@ -299,7 +303,8 @@ class _Checker:
 
     def check_cluster(self, cluster: Cluster, timeline: Timeline, *, is_checked: bool) -> None:
         periods = [period for period in describe_timeline(timeline).periods if not period.gap]
-        good, selector = self.list_good_indexes(cluster), cluster.lineage.cluster_id
+        good = self.list_good_indexes(cluster)
+        selector = cluster.lineage.cluster_id
         has_sibling = sum(other.lineage.cluster_id == selector for other in self.world.clusters) > 1
         # By target: the snapshot from which the window says that it can be restored.
         targets: dict[str, str | None] = {}

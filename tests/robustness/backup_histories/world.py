@@ -52,7 +52,8 @@ from quiesce_node.store.change_log import ChangeLogState, build_change_log_statu
 from tests.support.coordinator.specs import make_rules
 from tests.support.nodes.snapshots import MemoryStore, take_snapshot
 
-START_MS, WINDOW_MS = 1_700_000_000_000, 15_000
+START_MS = 1_700_000_000_000
+WINDOW_MS = 15_000
 _MAX_CLUSTERS = 4
 RECORD_IDS = [(cluster, position) for cluster in (3, 4, 5) for position in (0, 1)]
 Records = dict[tuple[int, int], bytes]
@@ -176,7 +177,9 @@ class World:
     def __init__(self, seed: int) -> None:
         self.random = Random(seed)
         self.sites = self.first, self.second = Site("first"), Site("second")
-        self.true_ms, self.node_error_ms, self.archiver_error_ms = START_MS, 0, 0
+        self.true_ms = START_MS
+        self.node_error_ms = 0
+        self.archiver_error_ms = 0
         # For each time with wrong clocks: its true start and end, and the error.
         self.excursions: list[list[int]] = []
         self.clusters: list[Cluster] = []
@@ -192,7 +195,8 @@ class World:
         self._begin_archive(self.production)
 
     def _start_cluster(self, lineage: Lineage, store: MemoryStore) -> Cluster:
-        position, now_ms = ChangePosition(store.index), self.true_ms + self.node_error_ms
+        position = ChangePosition(store.index)
+        now_ms = self.true_ms + self.node_error_ms
         log = ChangeLogState(position, position, position, time_ms=now_ms, clock_ms=now_ms)
         state = SimpleNamespace(change_log=log, log_time_ms=now_ms, databases=None)
         self.clusters.append(cluster := Cluster(lineage, lineage.cluster_id, store, state))
@@ -237,10 +241,12 @@ class World:
 
     def write(self, cluster: Cluster | None = None) -> None:
         self._tick()
-        cluster, rid = cluster or self._choose_cluster(), self.random.choice(RECORD_IDS)
+        cluster = cluster or self._choose_cluster()
+        rid = self.random.choice(RECORD_IDS)
         if not cluster.accepts_writes:
             return
-        store, records = cluster.store, cluster.states[-1].records
+        store = cluster.store
+        records = cluster.states[-1].records
         body = None if records.pop(rid, None) and self.random.random() < 0.3 else b'{"at":%d}' % self.true_ms
         records.update({rid: body} if body else {})
         store.index -= 1
@@ -266,7 +272,9 @@ class World:
 
     def _archive(self, cluster: Cluster, *, is_gap: bool = False) -> None:
         self._tick()
-        archive, end, log = self._open_archive(cluster), cluster.end, cluster.state.change_log
+        archive = self._open_archive(cluster)
+        end = cluster.end
+        log = cluster.state.change_log
         until = ChangePosition(cluster.store.index)
         assert end is not None
         if not any(name.startswith(storage.ARCHIVE_ENDS) for name in self.first.damaged):
@@ -287,7 +295,8 @@ class World:
 
     def _back_up(self, cluster: Any) -> None:
         self._tick()
-        index, lineage = cluster.store.index, cluster.lineage
+        index = cluster.store.index
+        lineage = cluster.lineage
         change_log.record_command(
             cluster, Command(checkpoint={}), ChangePosition(index, 0), cluster.state.databases, {}
         )
@@ -305,10 +314,12 @@ class World:
         cluster.snapshots.append(Stored(range(index, index + 1), names, snapshot_id))
 
     def prune(self) -> None:
-        cluster, repository = self._choose_cluster(), self.random.choice(self.sites).repository
+        cluster = self._choose_cluster()
+        repository = self.random.choice(self.sites).repository
         if not cluster.is_archiving:
             return
-        decisions, constraints = LineageDecisions(timeline=cluster.timeline_id), pruner.CopyConstraints()
+        decisions = LineageDecisions(timeline=cluster.timeline_id)
+        constraints = pruner.CopyConstraints()
         owner = pruner.SnapshotOwner(
             cluster.lineage.cluster_id, make_rules(keep_last=1, continuous_ms=WINDOW_MS), decisions
         )
@@ -324,7 +335,8 @@ class World:
         pruner.prune_change_files(repository, owner, now_ms)
 
     def copy(self) -> None:
-        source, target = self.first.repository, self.second.repository
+        source = self.first.repository
+        target = self.second.repository
         for manifest in source.list_snapshots(lambda _: None):
             if storage.format_manifest_name(manifest.snapshot_id) not in self.second.ever_stored:
                 with contextlib.suppress(DamagedObject):
@@ -344,14 +356,16 @@ class World:
             old = self.production
             self._archive(old)
             lineage = old.lineage.derive_successor(f"bbb{len(self.clusters)}", old.store.index, "", old.store.index)
-            store, old.is_running = copy.deepcopy(old.store), self.random.random() < 0.6
+            store = copy.deepcopy(old.store)
+            old.is_running = self.random.random() < 0.6
             store.index += 10**9
             trial = self._start_cluster(lineage, store)
             self._begin_archive(trial)
             if old.is_running:
                 self.trials.append((old, trial))
             else:
-                self.production, self._old_disk = trial, None
+                self.production = trial
+                self._old_disk = None
 
     def check_repository(self) -> None:
         """Let the coordinator of production look at a repository, as it does for `quiesce status`."""
@@ -436,13 +450,16 @@ class World:
         """Copy the disks of production. The next time, start from that copy, and confirm a new lineage."""
         if not self.production.is_archiving:
             return
-        lost, cluster, self._old_disk = self.production, self._old_disk, None
+        lost = self.production
+        cluster = self._old_disk
+        self._old_disk = None
         if cluster is None or len(self.clusters) > 2:
             self._old_disk = copy.deepcopy(lost)
             return
         self.write(lost)
         self._archive(lost)
-        lost.is_running, self.production = False, cluster
+        lost.is_running = False
+        self.production = cluster
         self.clusters.append(cluster)
         for _ in range(self.random.randrange(8)):
             self.write(cluster)
@@ -451,7 +468,8 @@ class World:
             return call()
 
         client: Any = cluster
-        status, archive = build_change_log_status(cluster.state.change_log), self._open_archive(lost)
+        status = build_change_log_status(cluster.state.change_log)
+        archive = self._open_archive(lost)
         assert lost.end is not None
         assert asyncio.run(has_diverged(client, cluster.lineage.cluster_id, status, archive, lost.end, run))
         if cluster.store.index < lost.store.index - 1 and self.random.random() < 0.5:
@@ -459,11 +477,9 @@ class World:
             self._back_up(cluster)
             self.foreign_snapshots[cluster.snapshots[-1].snapshot_id] = cluster.states[-1].records
         cluster.earlier_timelines = [*lost.earlier_timelines, lost.timeline_id]
-        cluster.timeline_id, cluster.files, cluster.snapshots = (
-            f"{lost.lineage.cluster_id}_{len(self.clusters)}",
-            [],
-            [],
-        )
+        cluster.timeline_id = f"{lost.lineage.cluster_id}_{len(self.clusters)}"
+        cluster.files = []
+        cluster.snapshots = []
         self._begin_archive(cluster)
 
     def jump_clocks(self) -> None:
@@ -485,7 +501,8 @@ class World:
         folders = ["snapshots", "packs", "tables", "summaries", "ends", "starts", "promotions"]
         folder = self.random.choice(["changes"] * 5 + folders)
         if names := [info.name for info in site.list_objects(folder) if site.is_intact(info.name)]:
-            name, kind = self.random.choice([*names, names[-1]]), self.random.choice(("vanish", "empty", "flip"))
+            name = self.random.choice([*names, names[-1]])
+            kind = self.random.choice(("vanish", "empty", "flip"))
             data = bytearray(site.objects.pop(name))
             data[int(self.random.random() * len(data))] ^= 1 << self.random.randrange(8)
             site.damaged.add(name)

@@ -25,8 +25,10 @@ from tests.robustness.chaos.recovery_points import create_locked_repository
 from tests.robustness.chaos.run import RunResult, run
 from tests.robustness.chaos.standby_site import STANDBY_NODES
 
-WRONG, POOR = 1, 3
-_FAULTS_SHOWN, _VIOLATIONS_SHOWN = 60, 6
+WRONG = 1
+POOR = 3
+_FAULTS_SHOWN = 60
+_VIOLATIONS_SHOWN = 6
 
 
 def _parse(arguments: list[str]) -> argparse.Namespace:

@@ -87,7 +87,8 @@ class DuplicatingClient(DirectClient):
     async def write(self, database: str, operations: Sequence[Operation]) -> WriteResult:
         if not self._session:
             opened = await by_hand(self.raw.open_session(self.leader()))
-            self._session, self._sequence = opened.session_id, 0
+            self._session = opened.session_id
+            self._sequence = 0
         self._sequence += 1
         request = WriteRequest(
             database=database,

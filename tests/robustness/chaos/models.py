@@ -53,7 +53,8 @@ class Register:
         self.initial = initial
 
     def step(self, state: Hashable, operation: Operation) -> Sequence[Hashable]:
-        argument, unknown = operation.argument, operation.unknown
+        argument = operation.argument
+        unknown = operation.unknown
         match operation.kind:
             case "read":
                 return (state,) if unknown or operation.result == state else ()
@@ -98,7 +99,9 @@ class VersionedRegister:
 
     def step(self, state: Versioned, operation: Operation) -> Sequence[Versioned]:
         version, _ = state
-        argument, result, unknown = operation.argument, operation.result, operation.unknown
+        argument = operation.argument
+        result = operation.result
+        unknown = operation.unknown
         match operation.kind:
             case "read":
                 return (state,) if unknown or result == state else ()
@@ -152,9 +155,11 @@ class UniqueKey:
     def step(self, state: str | None, operation: Operation) -> Sequence[str | None]:
         match operation.kind:
             case "insert":
-                possible, after = state is None, operation.argument
+                possible = state is None
+                after = operation.argument
             case "delete":
-                possible, after = state == operation.argument, None
+                possible = state == operation.argument
+                after = None
             case "lookup":
                 return (state,) if operation.unknown or operation.result == state else ()
             case _:

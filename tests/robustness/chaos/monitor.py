@@ -69,7 +69,8 @@ class NodeMonitor:
 
     async def _read(self, node: int) -> None:
         while True:
-            asked, floor = self._recorder.seconds(), self._recorder.floor
+            asked = self._recorder.seconds()
+            floor = self._recorder.floor
             try:
                 answer = await self._raw.get(node, self._database, [], LINEARIZABLE, timeout_s=1.0)
             except QuiesceError:

@@ -61,7 +61,8 @@ class Nemesis:
                 await self._step(replace(next(steps), faults=(name,), patient=True))
 
     async def _step(self, step: FaultStep) -> None:
-        field, recorder = self._field, self._field.recorder
+        field = self._field
+        recorder = self._field.recorder
         rng = Random(f"{self._seed} step {step.number}")
         faults = [FAULTS[name]() for name in step.faults]
         for fault in faults:
@@ -100,7 +101,8 @@ class Nemesis:
 
     async def recover(self, measured: StepMeasurement) -> None:
         """Wait until clients are served normally again. If that takes too long, it is a violation."""
-        field, recorder = self._field, self._field.recorder
+        field = self._field
+        recorder = self._field.recorder
         # The replacement of a node may have continued after the healing. It has a limit of its own.
         deadline = recorder.seconds() + RECOVERED_WITHIN_S
         while measured.written_s < 0 or measured.read_s < 0:

@@ -58,7 +58,8 @@ class Network:
         run("ip", "link", "set", "lo", "up")
         run("ip", "netns", "add", _ROUTER)
         for number, place in enumerate(self.places, 1):
-            inner, outer = f"to-{place}", f"at-{place}"
+            inner = f"to-{place}"
+            outer = f"at-{place}"
             if place == CLIENTS:
                 run("ip", "link", "add", inner, "type", "veth", "peer", "name", outer, "netns", _ROUTER)
                 ip = ["ip"]

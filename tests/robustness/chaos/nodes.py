@@ -50,7 +50,9 @@ class Nodes:
         self._cluster = cluster
         # The present members, and then the addresses, places and daemons of all nodes, including removed ones.
         self.ids = list(cluster.members)
-        self.addresses, self.places, self.daemons = cluster.members, cluster.places, cluster.nodes
+        self.addresses = cluster.members
+        self.places = cluster.places
+        self.daemons = cluster.nodes
         # Nodes that this test has killed, ended or not started yet; removed nodes, which end by themselves; and paused
         # nodes.
         self._ended: set[int] = set()

@@ -112,8 +112,10 @@ class RecoveryPointCheck:
             await client.admin.set_change_log(enabled=False)
 
     async def _wait_for_window(self, position: ChangePosition) -> None:
-        recorder, repository = self._world.recorder, open_repository(self._bucket.direct_address)
-        deadline_s, archives = recorder.seconds() + _ARCHIVED_WITHIN_S, list[Archive]()
+        recorder = self._world.recorder
+        repository = open_repository(self._bucket.direct_address)
+        deadline_s = recorder.seconds() + _ARCHIVED_WITHIN_S
+        archives = list[Archive]()
         while not recorder.violated.is_set():
             archives = archives or [Archive(repository, name) for name in list_archived_timelines(repository)]
             ranges = (await asyncio.to_thread(read_timeline, archives[0])).ranges if archives else []
@@ -125,7 +127,8 @@ class RecoveryPointCheck:
 
     async def judge(self, workloads: Sequence[Workload], final: Contents) -> None:
         """Check the end of the archive and random points. `final` is the content of the nodes."""
-        recorder, rng = self._world.recorder, self._world.random("recovery points")
+        recorder = self._world.recorder
+        rng = self._world.random("recovery points")
         archive = self._copy_repository()
         final = {name: records for name, records in final.items() if name != SYSTEM}
         window = read_timeline(archive)
@@ -134,7 +137,8 @@ class RecoveryPointCheck:
         if window.outline.gaps or window.list_foreign_snapshots() or not ranges:
             recorder.violate(f"the archive has {len(window.ranges)} ranges, and the gaps {window.outline.gaps}")
             return
-        span, periods = ranges[0]._replace(end=ranges[-1].end), window.list_restorable_times(ranges)
+        span = ranges[0]._replace(end=ranges[-1].end)
+        periods = window.list_restorable_times(ranges)
         if _read_point(archive.repository, RecoveryTarget(end=True))[1] != final:
             recorder.violate("the end of the archive differs from the content of the nodes")
         positions = [ChangePosition.from_message(change.position) for change in archive.read_changes(span.start)]
@@ -171,7 +175,8 @@ class RecoveryPointCheck:
 
     async def _restore_cluster(self, position: ChangePosition) -> Contents:
         """Restore from the bucket as an operator does, start the cluster, and return its records."""
-        data, log = self._directory / "restored-cluster", self._directory / "restored-cluster.log"
+        data = self._directory / "restored-cluster"
+        log = self._directory / "restored-cluster.log"
         options = [
             "--repository",
             self._bucket.direct_address,

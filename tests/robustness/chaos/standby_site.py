@@ -42,13 +42,17 @@ class StandbySite:
     """The second site of a run. It takes the last free places of the primary's network, and has a log of its own."""
 
     def __init__(self, primary: NamespacedCluster, bucket: FailingBucket, recorder: Recorder, seed: int) -> None:
-        self._primary, self._primary_recorder, self._seed = primary, recorder, seed
+        self._primary = primary
+        self._primary_recorder = recorder
+        self._seed = seed
         places = [primary.free_places.pop() for _ in range(STANDBY_NODES + 1)]
-        directory, options = primary.directory / "standby", {"repository": bucket.address}
+        directory = primary.directory / "standby"
+        options = {"repository": bucket.address}
         self._cluster = NamespacedCluster(directory, primary.network, STANDBY_NODES, options, places)
         # The sites have different log indexes, but a violation at either one ends the run.
         self.recorder = Recorder(directory / "nemesis.log")
-        self.recorder.violations, self.recorder.violated = recorder.violations, recorder.violated
+        self.recorder.violations = recorder.violations
+        self.recorder.violated = recorder.violated
         self.nodes = Nodes(self._cluster)
         self._monitor = NodeMonitor(self.nodes, self.recorder, DATABASE)
         self._site = BackupSite(self._cluster, self.recorder, bucket)
@@ -88,7 +92,8 @@ class StandbySite:
     async def _copy_node(self, node: int) -> None:
         await self.nodes.kill([node])
         self._copies.append(self._cluster.directory / f"copy-{len(self._copies)}")
-        source, target = DataDirectory(self._cluster.data(node)), DataDirectory(self._copies[-1])
+        source = DataDirectory(self._cluster.data(node))
+        target = DataDirectory(self._copies[-1])
         await asyncio.to_thread(shutil.copytree, source.store, target.store)
         await self.nodes.start([node])
 
@@ -117,7 +122,8 @@ class StandbySite:
             if state.list_index_builds():
                 continue
             target = resolve_target(repository, RecoveryTarget(position=state.replication.cursor.position))
-            position, restored = ChangePosition.from_message(target.position), copy.with_suffix(".restored")
+            position = ChangePosition.from_message(target.position)
+            restored = copy.with_suffix(".restored")
             members = {1: "127.0.0.1:1"}
             restore_node(restored, repository, target.snapshot_id, 1, uuid.uuid4().hex, members, until=position)
             self._compare(copy, restored, f"position {position}")

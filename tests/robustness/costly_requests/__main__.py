@@ -93,7 +93,8 @@ def _apply_case(replica: Replica, case: AnyCase) -> Measurement:
 async def _read_case(replica: Replica, case: Case) -> Measurement:
     service, (method, request) = FakeRecordsNode(replica, InlineExecutor()).service, case.build_read()
     signal.setitimer(signal.ITIMER_PROF, _PATIENCE_S)
-    started_s, reason = time.thread_time(), "ok"
+    started_s = time.thread_time()
+    reason = "ok"
     try:
         await getattr(service, method)(request, FakeCallContext())
     except QuiesceError as error:
@@ -131,7 +132,9 @@ def main() -> int:
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}")
     signal.signal(signal.SIGPROF, _give_up)
-    rng, results, tried = random.Random(arguments.seed), list[Measurement](), set[AnyCase]()
+    rng = random.Random(arguments.seed)
+    results = list[Measurement]()
+    tried = set[AnyCase]()
     generated = (_propose_case(rng, results) for _ in itertools.takewhile(
         lambda _: time.process_time() < 60 * arguments.minutes, itertools.count()
     ))  # fmt: skip

@@ -90,7 +90,8 @@ _CHOICES: dict[str, tuple[Any, ...]] = {
 
 def _build_largest_index_step() -> Command:
     """The work of a step does not depend on the records. It is largest with the shortest keys."""
-    prefix, rid = INDEX.pack(1, 1) + VALUE, ENTRY_RID.pack(_FIRST_CLUSTER, 0)
+    prefix = INDEX.pack(1, 1) + VALUE
+    rid = ENTRY_RID.pack(_FIRST_CLUSTER, 0)
     keys = [prefix + number.to_bytes(2) for number in range(index_sort.BATCH_BYTES // len(prefix + rid))]
     return entries.command(build_index={"database_id": 1, "index_id": 1, "keys": keys, "values": [rid] * len(keys)})
 
@@ -143,7 +144,8 @@ class Case:
     def fit(self) -> Case:
         """Return the case within the limits of a request. Parameters without an effect get their defaults."""
         body_bytes = len(self.build_body(BATCH_OPERATIONS, 0))
-        operations, records = self.operations, min(self.records, _MAX_STORED_BYTES // body_bytes)
+        operations = self.operations
+        records = min(self.records, _MAX_STORED_BYTES // body_bytes)
         if self.command in ("create", "update", "put", "fill", "free key"):
             operations = min(operations, BATCH_BYTES // body_bytes)
         if self.command in ("create", "fill", "free key"):

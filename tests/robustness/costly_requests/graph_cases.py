@@ -13,7 +13,8 @@ from quiesce.v1 import databases_pb2 as db
 from quiesce.v1.records_pb2 import Operation
 from tests.support.nodes import entries
 
-_VERTICES, _EDGES = 6, 7
+_VERTICES = 6
+_EDGES = 7
 _MAX_STORED_BYTES = 48 << 20
 _FILL_BYTES = 100_000
 # Leaves space for new links.

@@ -49,7 +49,8 @@ _FILE_POINTS = (
     "archive.append.after",
 )
 _GAP_POINTS = ("archive.gap.before", "archive.gap.after")
-_TURN_ON_POINTS, _TURN_OFF_POINT = ("archive.enabled", "archive.backup"), "archive.disabled"
+_TURN_ON_POINTS = ("archive.enabled", "archive.backup")
+_TURN_OFF_POINT = "archive.disabled"
 _TRIM_POINTS = ("node.changes.trim.before", "node.changes.trim.after")
 
 
@@ -106,7 +107,8 @@ class ArchiveCrashes:
 
     def deal(self, point: str, victim: str) -> None:
         """Run one case. Raises InvariantViolated."""
-        field, cluster = self._field, self._cluster
+        field = self._field
+        cluster = self._cluster
         field.expect(field.answers, 60, "a coordinator leads")
         if point in _TURN_ON_POINTS or point == _TURN_OFF_POINT:
             self._die_switching(point)
@@ -166,7 +168,8 @@ class ArchiveCrashes:
 
     def _die_switching(self, point: str) -> None:
         """The coordinator dies while it turns continuous backup on or off. The next one must finish or revert that."""
-        field, coordinator = self._field, self._cluster.coordinator
+        field = self._field
+        coordinator = self._cluster.coordinator
         is_turning_off = point == _TURN_OFF_POINT
         if is_turning_off:
             self.turn_on()
@@ -188,7 +191,8 @@ class ArchiveCrashes:
 
     def _die_trimming(self, point: str) -> None:
         """The leader dies while it trims archived changes. No change that is not archived may be lost."""
-        field, cluster = self._field, self._cluster
+        field = self._field
+        cluster = self._cluster
         node_id = cluster.followers()[0]
         with held_at(field, cluster.nodes[node_id], point, self._file) as is_held, cluster.client() as client:
             field.expect(field.all_serve, 60, "every node serves")

@@ -30,11 +30,15 @@ from tests.robustness.crashes.recovery_crashes import UNDO, RecoveryCrashes
 from tests.robustness.crashes.recovery_crashes import VICTIMS as RECOVERY_VICTIMS
 from tests.support.e2e.backup import Backup
 
-COORDINATOR, REPLICA, ITSELF, TWICE = "coordinator", "replica", "replica itself", "coordinator twice"
+COORDINATOR = "coordinator"
+REPLICA = "replica"
+ITSELF = "replica itself"
+TWICE = "coordinator twice"
 # The replica dies, and then the coordinator that releases its lease.
 RETRYING = "both, in a retry"
 DEGRADED = "with a node down"
-RETENTION, DRILL = "in retention", "in a drill"
+RETENTION = "in retention"
+DRILL = "in a drill"
 # The coordinator stands still (SIGSTOP) and continues after so many seconds: while the replica's lease still runs,
 # after that lease has ended, and after the coordinator's own lease has ended too.
 STOPPED = {"stopped briefly": 2.0, "stopped past lease": LEASE_S + 3.0, "stopped past lead": TTL_MS / 1000 + 3.0}
@@ -103,7 +107,8 @@ class CrashInjector:
         if field.leader() == self._preferred:
             with field.cluster.client() as client:
                 client.admin.transfer_leadership(0)
-        field.signal, self._named_node = case.stop_signal, self._preferred if case.named else 0
+        field.signal = case.stop_signal
+        self._named_node = self._preferred if case.named else 0
         if case.victim in ARCHIVE_VICTIMS:
             self._archive.deal(case.point, case.victim)
             return CrashResult(case, "archived", 1, 0.0)
@@ -170,7 +175,8 @@ class CrashInjector:
 
     def _kill_coordinator_of_a_degraded_cluster(self, point: str) -> float:
         """Kill the coordinator while it backs up a serving replica: the backup succeeds, and no node is drained."""
-        field, coordinator = self._field, self._field.cluster.coordinator
+        field = self._field
+        coordinator = self._field.cluster.coordinator
         down = next(node for node in field.cluster.followers() if node != self._preferred)
         field.cluster.nodes[down].kill()
         try:
@@ -189,7 +195,8 @@ class CrashInjector:
 
     def _stop_coordinator(self, point: str, stopped_s: float) -> float:
         """Stop the coordinator for some seconds."""
-        field, coordinator = self._field, self._field.cluster.coordinator
+        field = self._field
+        coordinator = self._field.cluster.coordinator
         with held_at(field, coordinator, point, self._file) as reached:
             backup = self._begin()
             field.expect(reached, REACHED_S, f"the coordinator at {point}")
@@ -231,7 +238,8 @@ class CrashInjector:
             raise InvariantViolated(f"the client that waited for the backup was told: {backup.error or backup.job}")
 
     def _kill_both(self, point: str) -> float:
-        field, coordinator = self._field, self._field.cluster.coordinator
+        field = self._field
+        coordinator = self._field.cluster.coordinator
         field.restart(coordinator, point)
         backup = self._begin()
         job_id = backup.wait_for("snapshot").id
@@ -260,7 +268,8 @@ class CrashInjector:
         return self._back_after(backup, node)
 
     def _replica_dies(self, point: str) -> float:
-        field, replica = self._field, self._field.cluster.nodes[self._preferred]
+        field = self._field
+        replica = self._field.cluster.nodes[self._preferred]
         is_in_worker = point.startswith("repository.")
         stops_node_of_worker = is_in_worker and field.signal is signal.SIGTERM
         field.restart(replica, f"{point}@{self._file}" if stops_node_of_worker else point)

@@ -13,7 +13,8 @@ from tests.robustness.crashes.harness import CrashHarness
 from tests.support.e2e.people import DATABASE
 from tests.support.repository.verification import verify_snapshot
 
-POLICY, KEPT = "kept", 2
+POLICY = "kept"
+KEPT = 2
 RUN_S = 60.0
 DRILL_S = 120.0
 
@@ -78,7 +79,8 @@ class MaintenanceCrashes:
         return [manifest.snapshot_id for manifest in manifests if manifest.policy == POLICY]
 
     def _kept(self) -> bool:
-        mine, repository = self._mine(), open_repository(self._field.cluster.repository)
+        mine = self._mine()
+        repository = open_repository(self._field.cluster.repository)
         # If a process died during a removal, its note may stay for a day. It blocks nothing.
         if len(mine) != KEPT:
             return False

@@ -85,7 +85,8 @@ class RandomCrashes:
             yield self._rest(done, backups)
 
     def _one(self) -> None:
-        field, rng = self._field, self._rng
+        field = self._field
+        rng = self._rng
         daemons = {f"node {node}": daemon for node, daemon in field.cluster.nodes.items()}
         daemons |= {f"coordinator {n}": daemon for n, daemon in enumerate(field.cluster.coordinators, 1)}
         # One node at a time: the promise is what three can survive.

@@ -26,7 +26,8 @@ DATABASE = "recovered"
 # A part of this size needs several writes.
 _PEOPLE = BATCH_OPERATIONS + 500
 # The kind of recovery that needs continuous backup. Its statement must fit into the small change log of the harness.
-UNDO, _UPDATED_PEOPLE = "undo", 1_200
+UNDO = "undo"
+_UPDATED_PEOPLE = 1_200
 COORDINATOR_DIES = "recovery: coordinator"
 # The coordinator and its child stand still. They continue after another coordinator has finished the job.
 COORDINATOR_REPLACED = "recovery: replaced"
@@ -82,7 +83,8 @@ class RecoveryCrashes:
         return job
 
     def _deal_whole(self, client: Client, failpoint: str, victim: str) -> Job:
-        damaged, names = contents(client, DATABASE), _list_names(client)
+        damaged = contents(client, DATABASE)
+        names = _list_names(client)
         job = self._run_disturbed(client, failpoint, victim, {"replace": True})
         succeeded = job.state == JOB_STATE_SUCCEEDED
         if succeeded != (victim not in (CHILD_DIES, CANCELLED) or failpoint == "recovery.published"):
@@ -191,7 +193,8 @@ class RecoveryCrashes:
             coordinator.pause()
             field.start(standby)
             self._wait_for_end(known_ids)
-            finished, children = read(), coordinator.find_children("run_recovery")
+            finished = read()
+            children = coordinator.find_children("run_recovery")
             self._file.unlink()
             field.expect(lambda: not any(map(_is_alive, children)), REACHED_S, "the old child ends")
             coordinator.resume()

@@ -40,7 +40,9 @@ def main() -> None:
     corpus.mkdir(parents=True, exist_ok=True)
     for number, seed in enumerate(target.SEEDS):
         (corpus / f"seed-{number}").write_bytes(seed)
-    end_s, count, slowest = time.process_time() + arguments.seconds, 0, (0.0, b"")
+    end_s = time.process_time() + arguments.seconds
+    count = 0
+    slowest = (0.0, b"")
 
     def check_and_measure(data: bytes) -> None:
         nonlocal count, slowest

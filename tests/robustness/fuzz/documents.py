@@ -62,7 +62,8 @@ def check(data: bytes) -> None:
     record = Record(cluster=14, version=1, kind=DOCUMENT, body=body)
     _, text, _ = _TEXTS.format_scan(ScanResponse(records=[record]).SerializeToString())
     plan, extract_keys = _INDEXES[sum(data[:1]) % len(_INDEXES)]
-    value, entries = keys.RECORD_HEADER.pack(1, DOCUMENT) + body, list[tuple[bytes, bytes]]()
+    value = keys.RECORD_HEADER.pack(1, DOCUMENT) + body
+    entries = list[tuple[bytes, bytes]]()
     _native.index_keys(plan, SimulatedIterator(Table({_KEY: value}, 0)), 9, 1 << 30, lambda *_: [], entries)
 
     if not _native.doubtful_bodies([body]):
@@ -82,7 +83,8 @@ def check(data: bytes) -> None:
 def _check_export_reader(text: bytes) -> None:
     rows, end, *_ = _native.cut_records(text, 0, 0, True, 1, DOCUMENT)
     if rows:
-        record, start = ExportedRecord._make(rows[0]), text.index(b"{")
+        record = ExportedRecord._make(rows[0])
+        start = text.index(b"{")
         expected = parse_record(text[start:end], start)
         assert record._replace(body=b"") == expected._replace(body=b"")
         assert normalize_document(parse_json(record.body)) == normalize_document(parse_json(expected.body))

@@ -151,7 +151,8 @@ def _build_seeds() -> list[bytes]:
         b'\4{"@class":"A","a":0,"b":"AQ==","c":1.50e2,"f":"NaN","s":"\\ud83d\\ude00","x":"#1:2","@fieldTypes":"f=f,z=l"}',
         b'\4{"l":[1,null],"d":{"a b":1},"o":[true],"z":{},"@fieldTypes":"l==[l;],d=={a%20b:s}"}',
     ]
-    rng, cores = random.Random(1), raft.start_cores()
+    rng = random.Random(1)
+    cores = raft.start_cores()
     for pair in range(25):
         receiver, sender = (number + 1 for number in divmod(pair, 5))
         messages = (raft.generate_message(rng, cores[receiver], sender, receiver) for _ in range(4))

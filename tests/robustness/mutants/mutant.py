@@ -98,7 +98,8 @@ class _Replace(ast.NodeTransformer):
 
 def _find_undefined_names(source: str) -> set[str]:
     module = symtable.symtable(source, "mutant", "exec")
-    scopes, used = [module], set[str]()
+    scopes = [module]
+    used = set[str]()
     while scopes:
         scope = scopes.pop()
         scopes += scope.get_children()

@@ -106,7 +106,8 @@ class SimulatedStateTransfer:
 
     def start_transfer(self, to: int, index: int, message: bytes) -> None:
         """Send the checkpoint of an index with its Raft message. An earlier transfer to the same peer is stopped."""
-        node, world = self._node, self._node.world
+        node = self._node
+        world = self._node.world
         # Stop the earlier transfer without a report to the replica.
         before = self._sending.pop(to, None)
         if before is not None:
@@ -116,7 +117,9 @@ class SimulatedStateTransfer:
             return
         image = node.disk.names[self._there[index]]
         assert isinstance(image, StoreImage)
-        peer, life, tables = world.nodes[to], node.life, image.newest
+        peer = world.nodes[to]
+        life = node.life
+        tables = image.newest
         self._users[index] = self._users.get(index, 0) + 1
         over = False
 

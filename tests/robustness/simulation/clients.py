@@ -90,7 +90,8 @@ class SimulatedClient:
             self.opening = False
             if outcome is not None and outcome.HasField("open_session"):
                 self.session = ClientSession(outcome.open_session.session_id)
-                waiting, self.waiting = self.waiting, []
+                waiting = self.waiting
+                self.waiting = []
                 for go_on in waiting:
                     go_on()
             else:

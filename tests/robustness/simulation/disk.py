@@ -182,7 +182,9 @@ class SimulatedDisk(Disk):
         self.operation("fsync", path)
         self.sync_cost()
         # A change becomes durable together with all earlier changes in the directories that it affects.
-        wanted, kept, synced = {path}, [], []
+        wanted = {path}
+        kept = []
+        synced = []
         for change in reversed(self._journal):
             if wanted & change.directories:
                 wanted |= change.directories
@@ -228,7 +230,8 @@ class SimulatedDisk(Disk):
         return self.open(path)
 
     def open(self, path: Path) -> int:
-        descriptor, self._next_descriptor = self._next_descriptor, self._next_descriptor + 1
+        descriptor = self._next_descriptor
+        self._next_descriptor = self._next_descriptor + 1
         self._descriptors[descriptor] = self.file(path)
         return descriptor
 

@@ -97,7 +97,8 @@ class DurableState:
     def _follow(self, parsed: _Parsed, start: int) -> None:
         for record in parsed.records[start:]:
             if isinstance(record, LogState):
-                self.hard_state, self.base = record.hard_state, (record.base.index, record.base.term)
+                self.hard_state = record.hard_state
+                self.base = (record.base.index, record.base.term)
                 if record.discard:
                     self._terms.clear()
                 while self._terms and (first := next(iter(self._terms))) <= self.base[0]:
@@ -120,7 +121,8 @@ class DurableState:
 
     def take_entries(self) -> list[tuple[StoredEntry, int]]:
         """Return the entries since the last call, each with the term of the entry before it (0 if unknown)."""
-        fresh, self._fresh = self._fresh, []
+        fresh = self._fresh
+        self._fresh = []
         return fresh
 
     def term_at(self, index: int) -> int | None:

@@ -49,14 +49,16 @@ class NodeEffects:
 
     def send(self, messages: list[tuple[int, bytes]]) -> None:
         groups: dict[int, list[bytes]] = {}
-        node, world = self._node, self._world
+        node = self._node
+        world = self._world
         for to, message in messages:
             read = read_message(message)
             world.invariants.check_sent(node, read)
             if world.trace.on:
                 world.trace(node.id, f"-> {to} {read}")
             groups.setdefault(to, []).append(message)
-        left_at, clock_ms = world.scheduler.now + node.disk.elapsed, node.clock.wall_ms()
+        left_at = world.scheduler.now + node.disk.elapsed
+        clock_ms = node.clock.wall_ms()
         for to, group in groups.items():
             life = node.life
 
@@ -77,7 +79,8 @@ class NodeEffects:
 
     def receive_messages(self, sender: int, group: list[bytes], clock_ms: int) -> None:
         """Receive messages from a peer. If the peer was removed from the cluster, refuse them."""
-        node, world = self._node, self._world
+        node = self._node
+        world = self._world
         if world.trace.on:
             for message in group:
                 world.trace(node.id, f"<- {sender} {read_message(message)}")
@@ -116,7 +119,8 @@ class NodeEffects:
 
     def query_acknowledged_index(self, leader: int) -> None:
         """Ask the leader directly. Simulated disks keep synced data, so only a forged message can cause this call."""
-        node, asked = self._node, self._world.nodes.get(leader)
+        node = self._node
+        asked = self._world.nodes.get(leader)
         if asked is not None and asked.up:
             term, index = asked.replica.get_acknowledged_position(node.id)
             node.post(lambda: node.replica.check_log_has_acknowledged_entries(leader, term, index))
@@ -169,7 +173,8 @@ class NodeEffects:
         )
 
     def on_leader_changed(self) -> None:
-        node, status = self._node, self._node.replica.status
+        node = self._node
+        status = self._node.replica.status
         self._world.trace(node.id, f"role {status.role} in term {status.term}, leader {status.leader}")
         if status.role != NODE_ROLE_LEADER:
             node.checkpoints.cancel_transfers()

@@ -68,10 +68,12 @@ class FaultInjector:
         self._world.scheduler.after(self._rng.randint(1, 60 * self._world.plan.tick_us), end)
 
     def _partition(self) -> None:
-        world, ids = self._world, list(self._world.ids)
+        world = self._world
+        ids = list(self._world.ids)
         self._rng.shuffle(ids)
         size = self._rng.randint(1, max(1, len(ids) - 1))
-        one, other = ids[:size], ids[size:]
+        one = ids[:size]
+        other = ids[size:]
         bridge = other[:1] if len(other) > 1 and self._rng.random() < 0.2 else []
         world.network.split(one, [node for node in other if node not in bridge])
         world.trace("*", f"partition: {sorted(one)} from {sorted(set(other) - set(bridge))}")
@@ -126,7 +128,8 @@ class FaultInjector:
         self._world.trace(node.id, f"pauses for {pause} us")
 
     def _transfer(self) -> None:
-        node, to = self._node(), self._rng.choice(self._world.ids)
+        node = self._node()
+        to = self._rng.choice(self._world.ids)
         if node.up:
             self._world.trace(node.id, f"is asked to hand leadership to {to}")
             node.post(lambda: node.replica.core.transfer_leader(to))
@@ -140,12 +143,14 @@ class FaultInjector:
         self._world.trace(node.id, f"the wall clock jumps by {jump} ms")
 
     def _unreachable(self) -> None:
-        node, peer = self._node(), self._rng.choice(self._world.ids)
+        node = self._node()
+        peer = self._rng.choice(self._world.ids)
         if node.up and peer != node.id:
             node.post(lambda: node.replica.core.report_unreachable(peer))
 
     def _priority(self) -> None:
-        node, priority = self._node(), self._rng.choice((-1, 0))
+        node = self._node()
+        priority = self._rng.choice((-1, 0))
         if node.up:
             node.post(lambda: node.replica.core.set_priority(priority))
 

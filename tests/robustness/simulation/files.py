@@ -36,7 +36,8 @@ class SimulatedFileSystem(StoreFileSystem):
         return self._disk.file(path).data.decode()
 
     def write_durably(self, path: Path, content: bytes) -> None:
-        disk, part = self._disk, path.with_name(path.name + ".part")
+        disk = self._disk
+        part = path.with_name(path.name + ".part")
         disk.operation("writing", part)
         disk.change(File(content, synced=True), target=part)
         disk.operation("writing", path)

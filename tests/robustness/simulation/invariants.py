@@ -87,7 +87,8 @@ class Invariants:
 
     def check_recovered(self, node: SimulatedNode, core: RaftCore) -> None:
         """Check that a node starts with exactly the state on its disk."""
-        durable, status = node.durable, core.status()
+        durable = node.durable
+        status = core.status()
         durable.refresh()
         found = (
             status.first_index - 1,

@@ -4,8 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-APPEND, APPEND_RESPONSE, VOTE, VOTE_RESPONSE, SNAPSHOT, HEARTBEAT, HEARTBEAT_RESPONSE = 3, 4, 5, 6, 7, 8, 9
-TIMEOUT_NOW, PRE_VOTE, PRE_VOTE_RESPONSE = 14, 17, 18
+APPEND = 3
+APPEND_RESPONSE = 4
+VOTE = 5
+VOTE_RESPONSE = 6
+SNAPSHOT = 7
+HEARTBEAT = 8
+HEARTBEAT_RESPONSE = 9
+TIMEOUT_NOW = 14
+PRE_VOTE = 17
+PRE_VOTE_RESPONSE = 18
 _NAMES = {
     APPEND: "append",
     APPEND_RESPONSE: "append-response",
@@ -21,7 +29,14 @@ _NAMES = {
     PRE_VOTE: "pre-vote",
     PRE_VOTE_RESPONSE: "pre-vote-response",
 }
-_TYPE, _TO, _TERM, _LOG_TERM, _INDEX, _ENTRIES, _COMMIT, _REJECT = 1, 2, 4, 5, 6, 7, 8, 10
+_TYPE = 1
+_TO = 2
+_TERM = 4
+_LOG_TERM = 5
+_INDEX = 6
+_ENTRIES = 7
+_COMMIT = 8
+_REJECT = 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +66,8 @@ def read_message(data: bytes) -> RaftMessage:
     size = len(data)
     while at < size:
         tag, at = _varint(data, at)
-        field, wire = tag >> 3, tag & 7
+        field = tag >> 3
+        wire = tag & 7
         value, at = _varint(data, at)
         if wire == 2:
             at += value

@@ -39,7 +39,8 @@ class Network:
 
     def send(self, sender: int, to: int, left_at: int, arrive: Callable[[], None], lost: Callable[[], None]) -> None:
         """Call `arrive` once, twice or never. If the message is lost, `lost` may be called to inform the sender."""
-        rng, faults = self._rng, self._plan.faults
+        rng = self._rng
+        faults = self._plan.faults
         if self.healed:
             copies = 1
         else:

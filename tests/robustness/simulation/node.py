@@ -110,7 +110,8 @@ class SimulatedNode:
             self._plan_tick(self.clock.tick_us(self.world.plan.tick_us))
 
     def _recover(self) -> None:
-        files, rng = SimulatedFileSystem(self.disk), self.rng
+        files = SimulatedFileSystem(self.disk)
+        rng = self.rng
         self.options = replace(self.options, has_store=self.has_store)
         observed: StateMachine
         if self.has_store:
@@ -135,7 +136,8 @@ class SimulatedNode:
             wake=self._plan_driver,
             on_fatal=_fatal,
         )
-        life, counter = rng.getrandbits(64), itertools.count()
+        life = rng.getrandbits(64)
+        counter = itertools.count()
         self.replica = RaftNode(
             node_id=self.id,
             core=core,
@@ -163,7 +165,8 @@ class SimulatedNode:
             self.world.trace(self.id, f"ends: {error}")
             self.world.counts["disk errors"] += 1
             self.crash(power=False, pages=True)
-        elapsed, disk.elapsed = disk.elapsed, 0
+        elapsed = disk.elapsed
+        disk.elapsed = 0
         if self.up:
             self._steer()
         return elapsed
@@ -173,7 +176,8 @@ class SimulatedNode:
 
         raft-rs draws a new random timeout at each change of term or role, which would make runs irreproducible.
         """
-        core, ticks = self.replica.core, self.options.election_ticks
+        core = self.replica.core
+        ticks = self.options.election_ticks
         status = core.status()
         spread = (self.world.plan.seed * 31 + self.id * 7_919 + status.term * 104_729 + status.role) * 2_654_435_761
         core.set_randomized_election_timeout(ticks + (spread >> 7) % ticks)
@@ -235,7 +239,8 @@ class SimulatedNode:
             self.later(self._driver_delay(), self._drive)
             return
         self._driver_planned = False
-        events, self._inbox = self._inbox[:_MAX_EVENTS], self._inbox[_MAX_EVENTS:]
+        events = self._inbox[:_MAX_EVENTS]
+        self._inbox = self._inbox[_MAX_EVENTS:]
         self._work(lambda: self.replica.process_events(events))
 
     def _work(self, work: Callable[[], None]) -> None:

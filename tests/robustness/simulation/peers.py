@@ -78,7 +78,8 @@ class SimulatedPeers:
         """Check whether a removed node can leave."""
         if self._departing_for < 0:
             return
-        node, others = self._node, self.voters - {self._node.id}
+        node = self._node
+        others = self.voters - {self._node.id}
         self._departing_for += 1
         if 2 * len(self._refused_by & others) > len(others) or self._departing_for > _PATIENCE:
             node.leave()
@@ -87,7 +88,8 @@ class SimulatedPeers:
 
     def probe(self) -> None:
         """Send an empty batch to each peer. A peer that knows about the removal answers with a refusal."""
-        node, world = self._node, self._node.world
+        node = self._node
+        world = self._node.world
         for other in sorted((self._members | self._strangers) - {node.id}):
             if not self.reaches(other):
                 continue

@@ -88,7 +88,8 @@ def generate_plan(seed: int) -> Plan:
     nodes = rng.choice((1, 2, 3, 3, 3, 3, 3, 4, 5, 5))
     skewed = rng.random() < 0.4
     latency = rng.choice((50, 500, 2 * MS, tick // 2))
-    segment, compact = rng.choice((400, 1_000, 3_000, 16 << 20)), rng.choice((1_000, 2_000, 4_000, 12_000, 1 << 20))
+    segment = rng.choice((400, 1_000, 3_000, 16 << 20))
+    compact = rng.choice((1_000, 2_000, 4_000, 12_000, 1 << 20))
     entry = rng.choice((1, 2, 3, 8, 1024))
     return Plan(
         seed=seed,

@@ -126,7 +126,8 @@ class ReferenceState:
 
     def _check_change_log(self, index: int) -> None:
         """Check that the store is the replay of the changes. Each replica has the changes of the reference."""
-        change_log, records = self._state.store.state.change_log, self._image.newest[RECORDS].rows
+        change_log = self._state.store.state.change_log
+        records = self._image.newest[RECORDS].rows
         if change_log is None or change_log.enabled_at.log_index == index:
             self._replay = ChangeReplay(records)
             return
@@ -135,7 +136,8 @@ class ReferenceState:
         require(self._replay.records == records, f"the changes up to {index} do not give the records of the store")
 
     def _check_write(self, write: WriteRequest, outcome: Outcome, index: int) -> None:
-        session, sequence = write.session_id, write.sequence
+        session = write.session_id
+        sequence = write.sequence
         failed = outcome.HasField("failure")
         again = (session, sequence) in self._writes
         if session and not (failed and outcome.failure.reason in _NO_OUTCOME):

@@ -78,7 +78,8 @@ class Repairs:
         node.later(self._rng.randint(0, 5 * self._world.plan.tick_us), restart)
 
     def _exchange_reports(self) -> None:
-        world, victim = self._world, self.victim
+        world = self._world
+        victim = self.victim
         assert victim is not None
         peers = [node for node in world.nodes.values() if node.up and node is not victim]
         if victim.has_store or victim.gone:

@@ -118,7 +118,10 @@ class Simulator:
         self.network.heal()
         for node in self.nodes.values():
             node.disk.power = node.disk.failure = None
-            node.slow_us, node.paused_until, node.low, node.disk.full = 0, 0, False, False
+            node.slow_us = 0
+            node.paused_until = 0
+            node.low = False
+            node.disk.full = False
             if node.gone:
                 continue
             if node.up:
@@ -169,7 +172,8 @@ class Simulator:
         require(applied >= lost, f"index {lost} was acknowledged, and the cluster has {applied} in the end")
 
     def _count(self) -> None:
-        history, counts = self.history, self.counts
+        history = self.history
+        counts = self.counts
         counts["writes"] += history.writes
         counts["reads"] += history.reads
         counts["stale reads"] += history.stale_reads

@@ -153,7 +153,8 @@ class Workload:
         does[kind](client)
 
     def _write(self, client: SimulatedClient, operations: list[Operation], *, session: bool = True) -> None:
-        command, began = _write(operations), self._world.history.begin()
+        command = _write(operations)
+        began = self._world.history.begin()
         judged = self._world.judge.wrote(client.name, operations[0])
 
         def ended(outcome: Outcome | None) -> None:
@@ -220,7 +221,8 @@ class Workload:
             self._read(client, stale=False)
             return
         (version, fields), (other_version, other) = self._known[source], self._known[target]
-        amount, note = self._rng.randint(1, 50), self._fresh()
+        amount = self._rng.randint(1, 50)
+        note = self._fresh()
         operations = [
             schema.update(source, version, "Account", balance=fields["balance"] - amount, note=note),  # type: ignore[operator]
             schema.update(target, other_version, "Account", balance=other["balance"] + amount, note=note),  # type: ignore[operator]
@@ -251,7 +253,8 @@ class Workload:
             return
         rids = self._rng.sample(named, 2)
         (version, fields), (other_version, other) = (self._known[rid] for rid in rids)
-        colour, note = self._rng.choice(_COLOURS), self._fresh()
+        colour = self._rng.choice(_COLOURS)
+        note = self._fresh()
         operations = [
             schema.update(rids[0], version, "Named", name=other["name"], colour=colour, note=note),
             schema.update(rids[1], other_version, "Named", name=fields["name"], colour=colour, note=note),
@@ -302,7 +305,9 @@ class Workload:
 
         def look(view: StoreView) -> None:
             (match,) = view.lookup(DATABASE, "Named.name", [json.dumps([name]).encode()], 0)
-            applied, index, truth = view.applied[0], view.index, self._world.history.truth
+            applied = view.applied[0]
+            index = view.index
+            truth = self._world.history.truth
             found: dict[Rid, tuple[int, bytes] | None] = {
                 (record.cluster, record.position): (record.version, record.body) for record in match.records
             }
@@ -317,7 +322,8 @@ class Workload:
         client.read(look, lambda: self._next(client), stale=False)
 
     def _lease(self, client: SimulatedClient) -> None:
-        rng, ttl = self._rng, self._rng.choice((50, 1_000, 60_000))
+        rng = self._rng
+        ttl = self._rng.choice((50, 1_000, 60_000))
         kind = (
             rng.choice(("acquire_lease", "renew", "checkpoint", "checkpoint", "release_lease"))
             if self._epoch

@@ -150,7 +150,9 @@ class InProcess:
             return Outcome(reasons.recovery_unfinished(job_id="1", detail="it was killed"))
 
     def _run_engine(self, command: Undo | Recover, *, dry_run: bool) -> Outcome:
-        site, result, error = self._site, {}, None
+        site = self._site
+        result = {}
+        error = None
         if site.position != self._archived_position:
             site.flush()
             self._archived_position = site.position
@@ -173,7 +175,8 @@ class InProcess:
         return Outcome.from_json(result, list(map(to_json_form, site.changes)), error)
 
     def _recover(self, command: Recover, options: dict[str, Any]) -> RecoveryReport:
-        site, start = self._site, self._site.position
+        site = self._site
+        start = self._site.position
         target = resolve_target(site.repository, RecoveryTarget(before_statement=command.before.id))
         manifest = find_snapshot(site.repository, target.snapshot_id)
         point = RecoveryPoint(site.repository, manifest, until=ChangePosition.from_message(target.position))

@@ -130,12 +130,14 @@ class History:
                 return self.write(draft)
 
     def write(self, draft: Draft) -> None:
-        user, old = self.random.choice(USERS), dict(self.model.records)
+        user = self.random.choice(USERS)
+        old = dict(self.model.records)
         if draft.sql:
             text = draft.sql[0] if len(draft.sql) == 1 else "; ".join(["BEGIN", *draft.sql, "COMMIT"])
             statement = Statement(user, self.backend.execute(user, text))
         else:
-            changed, bags = find_differences(old, draft.target), build_bags(draft.target)
+            changed = find_differences(old, draft.target)
+            bags = build_bags(draft.target)
             text = f"write { {key: draft.target[key] for key in changed} }"
             changed |= find_differences(build_bags(old), bags)
             operations = [
@@ -159,7 +161,8 @@ class History:
     def _change_schema(self) -> None:
         model = self.model
         if model.has_notes and self.random.random() < 0.25:
-            sql, model.has_notes = "DROP CLASS Note", False
+            sql = "DROP CLASS Note"
+            model.has_notes = False
             model.commit(Statement(OPERATOR), Plan(model.records | {rid: {} for rid in model.select("Note")}))
         else:
             if rids := [rid for rid in model.select("Person") if model.records[rid].get("n") == 0]:
@@ -173,13 +176,13 @@ class History:
         check_equal(self.read_graph(Statement(OPERATOR)), model.records, "a schema change has another effect")
 
     def _draw_command(self) -> Undo | Recover:
-        random, statements = self.random, list(self.statements)
-        on_conflict, allow_steps = random.choice(["fail", "skip", "overwrite"]), random.random() < 0.5
+        random = self.random
+        statements = list(self.statements)
+        on_conflict = random.choice(["fail", "skip", "overwrite"])
+        allow_steps = random.random() < 0.5
         recent = statements[-random.choice([3, 6, 12]) :]
-        first, kind = (
-            random.choice(recent),
-            random.choice(["one", "one", "several", "window", "again", *["recover"] * 2]),
-        )
+        first = random.choice(recent)
+        kind = random.choice(["one", "one", "several", "window", "again", *["recover"] * 2])
         if kind == "recover" and (old := {key: fields for key, fields in self.statements[first].items() if fields}):
             rids = random.choices(sorted(key for key in old if isinstance(key, RID)), k=random.randint(1, 3))
             parts = [old[rid][CLASS] if random.random() < 0.6 else rid for rid in rids]
@@ -193,7 +196,8 @@ class History:
             undo = replace(random.choice(self._undos[-2:]), on_conflict=on_conflict)
         elif kind == "window" and first.user in USERS:
             times = self.backend.read_times()
-            since_ms, until_ms = times[first.id][0], times[random.choice(recent[recent.index(first) :]).id][1]
+            since_ms = times[first.id][0]
+            until_ms = times[random.choice(recent[recent.index(first) :]).id][1]
             until_ms = max(since_ms, until_ms)
             undo.window = first.user, since_ms, until_ms
             undo.statements = [
@@ -218,7 +222,9 @@ class Execution:
 
     def __init__(self, history: History, command: Undo | Recover) -> None:
         self._history = history
-        self._model, self._backend, self._random = history.model, history.backend, history.random
+        self._model = history.model
+        self._backend = history.backend
+        self._random = history.random
         self._command = command
         self._kills_left = self._random.choice([0, 0, 1, 2])
         self._writes_left = self._random.choice([0, 0, 1, 3])
@@ -303,7 +309,8 @@ class Execution:
         self._due &= self._find_open_work()
 
     def _accept_writes(self) -> None:
-        model, actual = self._model, self._history.read_graph(self._statement)
+        model = self._model
+        actual = self._history.read_graph(self._statement)
         if isinstance(self._command, Recover) and not model.has_notes:
             model.has_notes = self._backend.has_class("Note")
         written = {key: actual.get(key, {}) for key in find_differences(model.records, actual)}
@@ -312,7 +319,8 @@ class Execution:
         self._history.steps.append(f"  the job writes {written}")
         assert not self._must_fail(self._plans[0]), f"it writes despite conflicts: {self._plans[0].left}"
         for key, fields in written.items():
-            live, target = model.records.get(key, {}), self._plan.target.get(key, {})
+            live = model.records.get(key, {})
+            target = self._plan.target.get(key, {})
             for name in () if fields == self._plan.passing.get(key) else {*fields, *live}:
                 assert fields.get(name) in (live.get(name), target.get(name)), f"wrong write: {key} must be {target}"
         if isinstance(self._command, Recover):
@@ -328,7 +336,9 @@ class Execution:
         return self._command.on_conflict == "fail" and bool(plan.left.keys() - plan.omitted)
 
     def _check_preview(self) -> None:
-        preview, records, target = self._preview, self._model.records, self._plan.target
+        preview = self._preview
+        records = self._model.records
+        target = self._plan.target
         self._history.steps.append(f"  dry run: {preview}")
         self._check_outcome(preview)
         if not preview.error:
@@ -342,7 +352,8 @@ class Execution:
 
     def _check_outcome(self, outcome: Outcome) -> None:
         """Each error and each listed record needs a reason, and an error must say whether anything was changed."""
-        error, plans = outcome.error, self._plans
+        error = outcome.error
+        plans = self._plans
         may_fail = self._command.on_conflict == "fail" and any(
             self._must_fail(plan) or plan.may_be_listed for plan in plans
         )

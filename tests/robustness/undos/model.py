@@ -114,7 +114,8 @@ class Model:
             fields = plan.target.get(key, {})
             for name in {*self.records.get(key, {}), *fields}:
                 if (old := self.get_field(key, name)).value != fields.get(name):
-                    changes, stamp = self.changes[key][name], commit
+                    changes = self.changes[key][name]
+                    stamp = commit
                     if (
                         changes
                         and changes[-1].lives
@@ -241,7 +242,8 @@ class Undo:
 
     def _revert_fields(self, model: Model, plan: Plan, rid: RID, after: int = 0) -> tuple[Fields, set[str]]:
         """Undo the selected changes after a commit, from the newest. Return the fields, and those with conflicts."""
-        reverted, conflicts = {}, set()
+        reverted = {}
+        conflicts = set()
         for name, changes in model.changes[rid].items():
             current = model.get_field(rid, name)
             net_changes = self._list_net_changes([change for change in changes if change.commit > after])
@@ -265,7 +267,8 @@ class Undo:
         return without_missing(reverted), conflicts
 
     def _plan_record(self, model: Model, plan: Plan, rid: RID, obstacle: str = "") -> None:
-        live, lives = model.records[rid], model.changes[rid][CLASS]
+        live = model.records[rid]
+        lives = model.changes[rid][CLASS]
         if not any(map(self._list_net_changes, model.changes[rid].values())):
             return
         own = self._list_open_changes(lives)
@@ -288,7 +291,8 @@ class Undo:
                 return
             # The creation stays, but the later selected statements are undone.
             creation = max(change.commit for change in own if change.new.value)
-            reverted, conflicts = self._revert_fields(model, plan, rid, after=creation)[0], {CLASS}
+            reverted = self._revert_fields(model, plan, rid, after=creation)[0]
+            conflicts = {CLASS}
         elif self._list_net_changes(lives):
             # A deletion also covers the fields that the record got only after others had recovered it.
             added = {name for name in reverted if not self._list_open_changes(model.changes[rid][name])}
@@ -297,7 +301,8 @@ class Undo:
             else:
                 # Others may also have recovered a version that lacks a field.
                 lacking = reverted.keys() - live.keys() if live else set()
-                reverted, conflicts = without_missing(reverted | dict.fromkeys(lacking)), conflicts | added | lacking
+                reverted = without_missing(reverted | dict.fromkeys(lacking))
+                conflicts = conflicts | added | lacking
         if reverted.get(CLASS) == "Note" and not model.has_notes:
             plan.left[rid] = "dropped class"
             return
@@ -363,7 +368,9 @@ class Recover:
     stays_deleted: set[RID] = field(default_factory=set)
 
     def interrupt(self) -> None:
-        self.continues, self.skipped, self.due = True, None, None
+        self.continues = True
+        self.skipped = None
+        self.due = None
         self.done |= self.intact
         self.stays_deleted = set(self.deleted)
 

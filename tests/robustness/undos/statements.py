@@ -60,7 +60,8 @@ class Draft:
         return {name: self._unique_value or self._random.choice(_VALUES[name]) for name in names}
 
     def create_vertex(self) -> None:
-        code, n = self._random.choice(_CODES), self._random.randrange(3)
+        code = self._random.choice(_CODES)
+        n = self._random.randrange(3)
         self.sql.append(f"CREATE VERTEX Person SET code = {code}, n = {n}")
         self.created.append({CLASS: "Person", "code": code, "n": n})
 
@@ -71,7 +72,8 @@ class Draft:
             self.created.append({CLASS: "Note", "n": 1, "about": about})
 
     def create_edges(self) -> None:
-        source, targets = self._choose("Person"), {self._choose("Person") for _ in range(self._random.choice([1, 4]))}
+        source = self._choose("Person")
+        targets = {self._choose("Person") for _ in range(self._random.choice([1, 4]))}
         self.sql.append(f"CREATE EDGE Knows FROM {source} TO [{', '.join(map(str, sorted(targets)))}] SET n = 1")
         self.created += [{CLASS: "Knows", "out": source, "in": target, "n": 1} for target in targets]
 
@@ -96,7 +98,8 @@ class Draft:
         self.set_fields(rid, [rid], code=self._random.choice(_CODES), **self._draw_values())
 
     def exchange_keys(self) -> None:
-        first, second = self._choose("Person"), self._choose("Person")
+        first = self._choose("Person")
+        second = self._choose("Person")
         for rid, other in ((first, second), (second, first)):
             self.set_fields(rid, [rid], code=self._model.records[other]["code"])
 

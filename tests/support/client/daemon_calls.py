@@ -29,7 +29,8 @@ class DaemonCalls(Blocking[DaemonAdmin]):
 def connect_daemon_calls(client: Client) -> DaemonCalls:
     """Connect to the cluster of a client with its credentials, until the test ends."""
     addresses = [member.address for member in client.admin.members().members]
-    loop, daemon_client = LoopThread(), DaemonClient(addresses, client.credentials, timeout=30)
+    loop = LoopThread()
+    daemon_client = DaemonClient(addresses, client.credentials, timeout=30)
 
     def close() -> None:
         loop.run(daemon_client.close())

@@ -130,7 +130,8 @@ class ScriptedNode:
 
     async def stop(self) -> None:
         if self._server is not None:
-            server, self._server = self._server, None
+            server = self._server
+            self._server = None
             await server.stop(0)
 
     async def enter(self, method: str, context: Any) -> None:

@@ -62,7 +62,8 @@ class BackupCluster(InProcessCluster):
             choose_order()
             # The function must not change the signals and the priority of this process, or sleep.
             throttle, parent = YieldingThrottle(0), Parent[Any](io.BytesIO(), io.BytesIO())
-            throttle.has_clients, parent.report = False, on_report
+            throttle.has_clients = False
+            parent.report = on_report
             entered = contextlib.nullcontext((throttle, mock.Mock()))
             with mock.patch.object(programs, "enter_worker", return_value=entered):
                 pkgutil.resolve_name(program.entry)(task, parent)

@@ -77,7 +77,8 @@ class MemoryServer(Services):
     def __init__(self) -> None:
         super().__init__()
         listener = Listener(lambda: self)
-        self.address, self.close = listener.address, listener.close
+        self.address = listener.address
+        self.close = listener.close
         call_after_test(self.close)
 
 
@@ -177,7 +178,9 @@ class _Context:
         self.responses: asyncio.Queue[Any] = asyncio.Queue()
         # Flow control: a handler is at most one message ahead of its client.
         self.window = asyncio.Semaphore()
-        self._request, self._metadata, self._timeout_s = request, metadata, timeout_s
+        self._request = request
+        self._metadata = metadata
+        self._timeout_s = timeout_s
         self._code = grpc.StatusCode.OK
         self._done_callbacks: list[Callable[[Any], None]] = []
         self.add_done_callback = self._done_callbacks.append

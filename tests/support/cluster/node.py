@@ -73,7 +73,8 @@ class NodeServices(Services):
     def __init__(self, replica: Replica, lineage: Lineage, consensus: Any) -> None:
         super().__init__(packed=_PACKED_METHODS)
         state = self._state = replica.state
-        self._consensus, self._data = consensus, DataDirectory(replica.directory)
+        self._consensus = consensus
+        self._data = DataDirectory(replica.directory)
         self._tasks: dict[object, asyncio.Task[None]] = {}
         self._shutdown_hook = self._cancel_tasks_when_closed()
         self._gate = ServingGate(clock_ms=clock_ms, monotonic=time.monotonic, grace_s=5.0)
@@ -88,11 +89,13 @@ class NodeServices(Services):
             admission=self.admission,
             max_scans=64,
         )
-        clock, latencies = LogClock(consensus.peers.get_quorum_time_ms, time.monotonic), ClientLatencies()
+        clock = LogClock(consensus.peers.get_quorum_time_ms, time.monotonic)
+        latencies = ClientLatencies()
         # Otherwise the clock starts at 0 if no virtual time passes before the first command.
         clock.observe(clock_ms())
         proposals = self._proposals = Proposer(consensus, clock, lambda: state.level)
-        reads, scheduler = ViewProvider(consensus, state), ReadScheduler(calls, _InlineExecutor())
+        reads = ViewProvider(consensus, state)
+        scheduler = ReadScheduler(calls, _InlineExecutor())
         records = RecordsService(calls, reads, proposals, scheduler, latencies, scan_stall_s=_STALL_S)
         databases = DatabasesService(calls, reads, proposals, scheduler)
         changes = ChangesService(
@@ -109,7 +112,9 @@ class NodeServices(Services):
         node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(node, self.grpc)
 
     def _build_node_service(self, lineage: Lineage, calls: ClientCalls, latencies: ClientLatencies) -> NodeService:
-        state, data, node_id = self._state, self._data, self._state.node_id
+        state = self._state
+        data = self._data
+        node_id = self._state.node_id
         self._workers = CheckpointWorkers(
             node_id=node_id,
             cluster_id=lineage.cluster_id,
@@ -126,7 +131,8 @@ class NodeServices(Services):
             set_health=lambda _: asyncio.sleep(0),
             **shared,
         )
-        addresses, watermark = self._consensus.peers.addresses, Watermark(lambda: 1 << 40, 1 << 30)
+        addresses = self._consensus.peers.addresses
+        watermark = Watermark(lambda: 1 << 40, 1 << 30)
         return NodeService(
             identity=NodeIdentity.from_lineage(node_id, lineage, addresses),
             address=addresses[node_id],

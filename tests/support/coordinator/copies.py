@@ -28,11 +28,13 @@ class CopierFixture:
 
     def __init__(self, directory: Path, source: str = "") -> None:
         self.time_ms = START
-        self.here, self.there = source or directory / "here", directory / "there"
+        self.here = source or directory / "here"
+        self.there = directory / "there"
         cluster = self.cluster = InProcessCluster()
         self.repositories = Repositories(cluster.async_client, {"default": str(self.here), "offsite": str(self.there)})
         context = make_context(cluster, self.repositories, lambda: self.time_ms)
-        self.policies, self.lineage_checker = context.policies, context.lineage_checker
+        self.policies = context.policies
+        self.lineage_checker = context.lineage_checker
         self.queue = WorkQueue(context)
         self.copier = Copier(context, Throttle(0), lambda *_: None)
 

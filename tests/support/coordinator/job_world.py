@@ -63,7 +63,8 @@ class World:
         self.checkpoints: list[int] = []
         # The content of the manifest file, by snapshot id.
         self.names: dict[str, str] = {}
-        self.job, self.version = Job(), 0
+        self.job = Job()
+        self.version = 0
         self.coordinators: list[Coordinator] = []
         # The kinds of faults that have happened, apart from `trouble`.
         self.faults: set[str] = set()
@@ -134,7 +135,8 @@ class World:
         self.require(
             job.state != JOB_STATE_SUCCEEDED or self.published == [job.snapshot_id], "success without snapshot"
         )
-        self.job, self.version = job, version + 1
+        self.job = job
+        self.version = version + 1
         return StoredDocument(RID(1, 1), self.version, job)
 
     def replace_coordinator(self) -> None:
@@ -214,7 +216,10 @@ class World:
 class Coordinator:
     """A real job manager. This object is all its seams: leadership, store, nodes, repository and lineage."""
 
-    kind, error, is_follower, is_leader = JOB_KIND_BACKUP, None, False, True
+    kind = JOB_KIND_BACKUP
+    error = None
+    is_follower = False
+    is_leader = True
     location = address_with_profile = "repository"
     expected_protection = Protection()
     cluster_id = "c1"
@@ -228,7 +233,8 @@ class Coordinator:
         # The epochs that it has renewed since their upload.
         self.confirmed: set[int] = set()
         self.uploaded: set[int] = set()
-        self.progress_ms, self.step = 0, ""
+        self.progress_ms = 0
+        self.step = ""
         seam: Any = self
         self.manager = JobManager(
             [BackupHandler(seam, seam, seam, seam, TIMEOUTS)], seam, AdmissionController(""), self.load, ""
@@ -270,7 +276,8 @@ class Coordinator:
 
     async def compare_and_set(self, entry: StoredDocument[Job], job: Job) -> None:
         await self._reach_store()
-        entry.version, entry.value = self.world.write_job(entry.version, job).version, job
+        entry.version = self.world.write_job(entry.version, job).version
+        entry.value = job
 
     async def _reach_store(self) -> None:
         await asyncio.sleep(self.world.draw_delay_s())
@@ -286,7 +293,8 @@ class Coordinator:
         return self.step
 
     def _build_status(self, node_id: int) -> NodeStatus:
-        world, lease = self.world, self.world.lease
+        world = self.world
+        lease = self.world.lease
         is_drained = lease is not None and lease.node_id == node_id and not lease.keep_serving
         return NodeStatus(
             node_id=node_id,
@@ -354,7 +362,8 @@ class Coordinator:
 
     async def renew_lease(self, epoch: int, ttl: float, *, keep_serving: bool) -> None:
         ttl_ms = round(ttl * 1000)
-        world, follows_upload = self.world, epoch in self.uploaded and self._observe_step() == "fence"
+        world = self.world
+        follows_upload = epoch in self.uploaded and self._observe_step() == "fence"
 
         def renew() -> None:
             lease = self._require_lease(epoch)
@@ -368,7 +377,8 @@ class Coordinator:
             self.confirmed.add(epoch)
 
     async def release_lease(self, epoch: int) -> None:
-        world, rank = self.world, self.world.coordinators.index
+        world = self.world
+        rank = self.world.coordinators.index
         world.require(rank(world.granted[epoch]) <= rank(self), "releases the lease of its successor")
         self.held.discard(epoch)
         self.has_open_request = False

@@ -28,7 +28,8 @@ class Coordinator:
         self.time_ms = START
         self.repository = repository
         context = make_context(cluster, AnyRepositories(repository), lambda: self.time_ms)
-        self.policies, self.queue = context.policies, WorkQueue(context)
+        self.policies = context.policies
+        self.queue = WorkQueue(context)
         # 0: the nodes do not report their clocks.
         self.cluster_time_ms = 0
         self.keeper = make_pruner(cluster, repository, lambda: self.time_ms, lambda: self.cluster_time_ms)

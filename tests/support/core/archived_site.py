@@ -39,7 +39,8 @@ class ArchivedSite(Site):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.time_ms, self.user = START_MS, "ada"
+        self.time_ms = START_MS
+        self.user = "ada"
         self.between_writes: Callable[[], object] = lambda: None
         self._last_statement_id = 0
         self.last_request = RecoverRequest()
@@ -66,7 +67,9 @@ class ArchivedSite(Site):
         if command.HasField("write"):
             self.time_ms += 1_000
             command.user = self.user
-        command.time_ms, command.clock_lead_ms, command.clock_jumped = self.time_ms, 0, False
+        command.time_ms = self.time_ms
+        command.clock_lead_ms = 0
+        command.clock_jumped = False
 
     def run(self, action: str | Callable[[], object]) -> int:  # type: ignore[override]
         """Run a statement or a function. Return the id of its first statement, or 0 if nothing has changed."""

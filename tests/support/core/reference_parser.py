@@ -17,7 +17,8 @@ BLOB = RecordKind.RECORD_KIND_BLOB
 
 
 def read_sections_and_records(path: Path, chunk_bytes: int = 1 << 20) -> tuple[dict[str, bytes], list[ExportedRecord]]:
-    sections, records = {}, []
+    sections = {}
+    records = []
     with ExportReader(path, chunk_bytes=chunk_bytes, batch_records=7) as reader:
         for part in reader:
             if isinstance(part, ExportSection):

@@ -27,7 +27,10 @@ ONLINE = DatabaseState.DATABASE_STATE_ONLINE
 
 
 NAMES = ("internal", "index", "manindex", "default", "v", "e", "animal", "dog", "city", "notes")
-V, DOG, CITY, NOTES = 4, 7, 8, 9
+V = 4
+DOG = 7
+CITY = 8
+NOTES = 9
 
 
 def make_record(cluster: int, position: int, document: Document) -> Record:

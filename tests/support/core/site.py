@@ -160,7 +160,8 @@ class Site(SqlDatabase):
 
 
 ADA, BOB, CY = (RID(6, position) for position in range(3))
-ADA_KNOWS_BOB, CY_KNOWS_ADA = RID(7, 0), RID(7, 1)
+ADA_KNOWS_BOB = RID(7, 0)
+CY_KNOWS_ADA = RID(7, 1)
 
 
 def limit_writes(monkeypatch: pytest.MonkeyPatch, operations: int) -> None:

@@ -6,7 +6,13 @@ import asyncio
 import struct
 from typing import Self
 
-_DATA, _HEADERS, _RST_STREAM, _SETTINGS, _PING, _GOAWAY, _WINDOW_UPDATE = 0, 1, 3, 4, 6, 7, 8
+_DATA = 0
+_HEADERS = 1
+_RST_STREAM = 3
+_SETTINGS = 4
+_PING = 6
+_GOAWAY = 7
+_WINDOW_UPDATE = 8
 _ACK = END_STREAM = 1
 _END_HEADERS = 4
 _INITIAL_WINDOW_SIZE = 4
@@ -44,7 +50,8 @@ class Connection:
 
     def call(self, method: str, *, metadata: dict[str, str] | None = None) -> int:
         """Begin a call of `/package.Service/Method`, and return the number of its stream."""
-        stream, self._next = self._next, self._next + 2
+        stream = self._next
+        self._next = self._next + 2
         self._windows[stream] = self._initial_window
         fields = {
             ":method": "POST",
@@ -109,7 +116,8 @@ class Connection:
             for at in range(0, len(payload), 6):
                 setting, value = struct.unpack_from("!HI", payload, at)
                 if setting == _INITIAL_WINDOW_SIZE:
-                    change, self._initial_window = value - self._initial_window, value
+                    change = value - self._initial_window
+                    self._initial_window = value
                     self._windows = {number: window + change for number, window in self._windows.items()}
             self._frame(_SETTINGS, _ACK, 0, b"")
         elif kind == _PING and not flags & _ACK:

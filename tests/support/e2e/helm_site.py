@@ -40,8 +40,11 @@ class Pod:
     def __init__(
         self, objects: Objects, owner: tuple[str, str], name: str, root: Path, host_addresses: dict[str, str]
     ) -> None:
-        self.name, self.address, self.root = name, host_addresses[name], root
-        self._objects, self._spec = objects, get_pod_spec(objects, owner)
+        self.name = name
+        self.address = host_addresses[name]
+        self.root = root
+        self._objects = objects
+        self._spec = get_pod_spec(objects, owner)
         self._replacements = {host: address for host, address in host_addresses.items() if "." in host}
         self._replacements["0.0.0.0"] = self.address  # noqa: S104
         for claim in objects[owner]["spec"].get("volumeClaimTemplates", ()):

@@ -28,7 +28,9 @@ from quiesce_core.server.daemon_certificate import DaemonCertificate
 from tests.support.e2e.people import make_database
 from tests.support.http_receiver import HttpReceiver, running_receiver
 
-NAME, POLICY, DATABASES = "shop", "nightly", ("orders", "people")
+NAME = "shop"
+POLICY = "nightly"
+DATABASES = ("orders", "people")
 # A daily schedule that is due half a day from now. `--every 1d` is due at midnight UTC, also in the middle of a test.
 DAILY = ("--cron", f"0 {(time.gmtime().tm_hour + 12) % 24} * * *")
 _OFFSITE_CREDENTIALS = ("offsite-tests", "another secret that only tests use")
@@ -74,18 +76,17 @@ class Production(RunningCluster):
     alarm_receiver: HttpReceiver
 
     def __init__(self, directory: Path, s3: S3Server, offsite_s3: S3Server) -> None:
-        self.s3, self.offsite_s3 = s3, offsite_s3
+        self.s3 = s3
+        self.offsite_s3 = offsite_s3
         self.repository = s3.address(NAME, bucket=LOCKED_BUCKET)
         self.offsite = f"{offsite_s3.address(NAME, bucket=LOCKED_BUCKET)}&profile=offsite"
         self.hosts: dict[str, Host] = {}
         self.operator = directory / "site" / "operator"
         self.operator.mkdir(parents=True)
         # What survives the site: the kit, and what the application has.
-        self.kit, self.application_ca, self.application_token = (
-            directory / "safe" / "kit.toml",
-            directory / "ca.crt",
-            "",
-        )
+        self.kit = directory / "safe" / "kit.toml"
+        self.application_ca = directory / "ca.crt"
+        self.application_token = ""
         self.subnet = reserve_loopback_subnet()
         credentials = directory / "credentials"
         credentials.write_text(s3.format_profile("default") + offsite_s3.format_profile("offsite"))

@@ -29,7 +29,8 @@ def open_second_site(primary: Production, directory: Path, *init_arguments: str,
     turn_on_in_production(primary)
     until(lambda: has_window(primary.read_status()["archive"]["copies"][0]), 120, "the copy has changes", every_s=1)
     site = Production(directory, primary.s3, primary.offsite_s3)
-    site.application_ca, site.application_token = primary.application_ca, primary.application_token
+    site.application_ca = primary.application_ca
+    site.application_token = primary.application_token
     try:
         options = ("--from-kit", str(primary.kit), "--standby", *site.format_host_options(*range(1, size + 1)))
         prepared = site.run_json("init", *init_arguments, *options)

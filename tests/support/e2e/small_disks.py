@@ -22,7 +22,8 @@ from quiesce.v1.databases_pb2 import RecordCluster, SchemaChange
 from quiesce.v1.node_pb2 import DiskSpace
 from quiesce_core.base.paths import read_free_bytes
 
-BLOB_BYTES, BLOB_CLUSTER = 100_000, 20
+BLOB_BYTES = 100_000
+BLOB_CLUSTER = 20
 _MAX_SILENCE_S = 120
 
 

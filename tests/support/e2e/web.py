@@ -47,7 +47,8 @@ class Web:
         return list(content["result"])
 
 
-PASSWORD, SECOND_POLICY = "a password of the tests", "weekly"
+PASSWORD = "a password of the tests"
+SECOND_POLICY = "weekly"
 WAIT_MS = 90_000
 # Collects the kinds of controls that the page has shown, and those that were used.
 _TRACK_CONTROLS = """

@@ -64,7 +64,8 @@ class ChangeReplay:
 
     def apply(self, changes: Iterable[Change]) -> None:
         for change in changes:
-            schema, database_id = change.schema, change.database_id
+            schema = change.schema
+            database_id = change.database_id
             dropped = [keys.CLUSTER.pack(database_id, cluster) for cluster in schema.dropped_clusters]
             if schema.dropped:
                 dropped.append(keys.DATABASE.pack(database_id))
@@ -102,4 +103,5 @@ class ChangeReplay:
         assert columns.checksum in (b"", (sum(hashes) % 2**128).to_bytes(16))
         for cluster in self.definitions.get(database_id, Database()).clusters:
             if cluster.id == columns.cluster:
-                cluster.next_position, cluster.records = columns.next_position, columns.records
+                cluster.next_position = columns.next_position
+                cluster.records = columns.records

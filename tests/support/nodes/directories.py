@@ -45,7 +45,8 @@ def to_stored_entry(log_entry: CommittedEntry) -> StoredEntry:
     head = b"\x10" + _varint(log_entry.term) + b"\x18" + _varint(log_entry.index)
     field = b"\x22"
     if any(command.HasField("change_membership") for command in LogEntry.FromString(log_entry.data).commands):
-        head, field = b"\x08\x02" + head, b"\x32"
+        head = b"\x08\x02" + head
+        field = b"\x32"
     return StoredEntry(log_entry.index, log_entry.term, head + field + _varint(len(log_entry.data)) + log_entry.data)
 
 

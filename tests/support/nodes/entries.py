@@ -98,7 +98,8 @@ def alter_in_steps(*changes: db.SchemaChange, database: str = "people") -> peer_
 
 def sort_index(store: Store, step_bytes: int = 1) -> list[peer_pb2.Command]:
     """Return the steps that a leader with this state proposes for the first build: one for each entry, and the end."""
-    reader, directory = SnapshotReader(store.engine), Path(tempfile.gettempdir())
+    reader = SnapshotReader(store.engine)
+    directory = Path(tempfile.gettempdir())
     return [
         command(build_index=step)
         for schema, index in store.state.list_index_builds()[:1]
@@ -204,7 +205,8 @@ class Replica:
         outcome = self(*commands)[-1]
         assert outcome.HasField("failure"), outcome
         assert dump_store(self.state.store) == before
-        reason, fields = outcome.failure.reason, dict(outcome.failure.fields)
+        reason = outcome.failure.reason
+        fields = dict(outcome.failure.fields)
         if commands[-1].WhichOneof("command") in CLIENT_COMMANDS and reason not in ABOUT_EARLIER_COPIES:
             assert isinstance(reasons.build_error_from_reason(reason, fields), NotApplied)
         return reason, fields

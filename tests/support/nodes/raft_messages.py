@@ -6,7 +6,9 @@ import random
 
 from quiesce_core._native import RaftCore
 
-VOTERS, LEARNER, STRANGER = (1, 2, 3), 4, 9
+VOTERS = (1, 2, 3)
+LEARNER = 4
+STRANGER = 9
 
 
 def encode_varint(value: int) -> bytes:

@@ -40,7 +40,8 @@ class StandbyReplica(Replica):
 
     def build_request(self) -> ApplyChangesRequest | None:
         """Return what a new follower would send first."""
-        archive, cursor = self.primary.archive, self.replication.cursor
+        archive = self.primary.archive
+        cursor = self.replication.cursor
         file = read_next_file(archive, cursor)
         return None if file is None else FileRequests(archive, file).build_next(cursor)
 

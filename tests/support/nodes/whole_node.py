@@ -18,7 +18,8 @@ from quiesce_node.config import parse_node_config
 @contextlib.asynccontextmanager
 async def run_node(directory: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[daemon.RunningNode, str]]:
     """Run a cluster of one node. Yield the node and its address."""
-    monitor, address = daemon.NodeMonitor(), f"127.0.0.1:{free_ports(1)[0]}"
+    monitor = daemon.NodeMonitor()
+    address = f"127.0.0.1:{free_ports(1)[0]}"
     monkeypatch.setattr(daemon, "NodeMonitor", lambda: monitor)
     monkeypatch.setattr(daemon, "schedule_forced_exit", lambda: None)
     settings = {"node_id": 1, "data": directory, "listen": address, "members": f"1={address}", "disk_ballast": 0}

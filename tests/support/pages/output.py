@@ -11,7 +11,8 @@ from collections.abc import Sequence
 # Stands for lines, or for a part of a line, that the page leaves out.
 OMISSION = "[...]"
 # Only in drafts: recording replaces the first with all output, and the second with the rest of a line.
-ALL_LINES, DRAFT_GAP = "*", "…"
+ALL_LINES = "*"
+DRAFT_GAP = "…"
 
 _NUMBER = r"\d+(?:[,.]\d+)*"
 _TIME_OF_DAY = r"\d\d:\d\d(?::\d\d(?:\.\d+)?)?(?:Z|[+-]\d\d(?::\d\d)?)?"

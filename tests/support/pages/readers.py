@@ -87,7 +87,8 @@ class Reader:
         """Yield a function that follows a page up to the next step with some text. The rest follows after the block."""
         page = ROOT / name
         text = page.read_text()
-        pending, recorded = deque(steps(text)), dict[tuple[int, int], list[str]]()
+        pending = deque(steps(text))
+        recorded = dict[tuple[int, int], list[str]]()
         assert pending, f"{name} has no commands"
 
         def follow_up_to(words: str | None) -> None:
@@ -142,11 +143,13 @@ class Reader:
         if "import SparkSession" in step.text and not os.environ.get("SPARK"):
             # Only `make test-spark` installs it.
             return True
-        began_s, text = time.monotonic(), self._to_fixture(step.text)
+        began_s = time.monotonic()
+        text = self._to_fixture(step.text)
         daemon = self._start_daemon(text) if _DAEMON.fullmatch(text) else None
         while True:
             if daemon:
-                code, self.latest_output = daemon.exit_code or 0, daemon.log.read_text()
+                code = daemon.exit_code or 0
+                self.latest_output = daemon.log.read_text()
             elif step.language == "python":
                 code, self.latest_output = self._run_program([sys.executable, "-c", text])
             else:
@@ -375,7 +378,8 @@ def _find_problem(step: Step, code: int, output: str) -> str:
 def _split_arguments(text: str) -> list[str] | None:
     """Return the arguments of a line that only starts `quiesce`; None if the line needs a shell."""
     lexer = shlex.shlex(text, posix=True, punctuation_chars=True)
-    lexer.whitespace_split, lexer.commenters = True, ""
+    lexer.whitespace_split = True
+    lexer.commenters = ""
     words = list(lexer)
     if words[:1] != ["quiesce"] or "$" in text or any(set(word) <= set("();<>|&") for word in words):
         return None

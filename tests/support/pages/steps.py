@@ -30,7 +30,8 @@ class Step:
         """Return the expected lines that `output` does not have. A program must print them in order, without masks."""
         if self.language != "python":
             return find_missing(self.expected, output)
-        rest, missing = " ".join(output.split()), []
+        rest = " ".join(output.split())
+        missing = []
         for line in self.expected:
             parts = line.replace(OMISSION, "…").split("…")
             if match := re.search(".*?".join(re.escape(" ".join(part.split())) for part in parts), rest):

@@ -150,7 +150,9 @@ class World:
 
     def writer(self, which: int) -> None:
         self.numbers += 1
-        snapshot_id, store, started = f"s{self.numbers}", copy.deepcopy(self.store), self.now
+        snapshot_id = f"s{self.numbers}"
+        store = copy.deepcopy(self.store)
+        started = self.now
 
         def work(repository: Repository) -> None:
             writing = WriterLease(repository, snapshot_id, lambda: self.now)
@@ -210,7 +212,8 @@ class World:
         self.start(f"unpin of {snapshot_id}", lambda repository: unpin_snapshot(repository, snapshot_id))
 
     def reader(self, which: int) -> None:
-        snapshot_id, until = self.pick(which), self.now + READER_PIN_TTL_MS
+        snapshot_id = self.pick(which)
+        until = self.now + READER_PIN_TTL_MS
 
         def work(repository: Repository) -> None:
             name = pin_snapshot(repository, snapshot_id, "restore", owner="a node", now_ms=self.now, until_ms=until)

@@ -10,7 +10,8 @@ from tests.robustness.chaos.clients import DuplicatingClient
 from tests.robustness.chaos.outcomes import DefiniteFailure, Indeterminate, by_client, by_hand
 from tests.robustness.chaos.recorder import Recorder
 
-ONE, OTHER = WriteResponse(index=5), WriteResponse(index=6, written=[Record(version=2)])
+ONE = WriteResponse(index=5)
+OTHER = WriteResponse(index=6, written=[Record(version=2)])
 MOVED = NotLeader(node_id=1, leader_address="b")
 LOST = Unavailable(addresses="a", seconds="1", detail="Socket closed")
 

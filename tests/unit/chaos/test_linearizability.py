@@ -156,7 +156,8 @@ def registers(draw):
 
 @st.composite
 def versioned(draw):
-    versions, values = st.integers(1, 4), st.sampled_from("abc")
+    versions = st.integers(1, 4)
+    values = st.sampled_from("abc")
     history = []
     for _ in range(draw(st.integers(1, 6))):
         invoked = draw(st.integers(0, 12))

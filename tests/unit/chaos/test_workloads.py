@@ -13,7 +13,8 @@ from tests.robustness.chaos.workloads.bank import BALANCE, Bank, Transfer
 from tests.robustness.chaos.workloads.key_pool import RegisterKey
 from tests.robustness.chaos.workloads.ledger import ACCOUNTS, Ledger
 
-A, B = RID(5, 0), RID(5, 1)
+A = RID(5, 0)
+B = RID(5, 1)
 
 
 @pytest.fixture
@@ -175,7 +176,8 @@ def test_schedule_has_only_the_selected_faults():
     ],
 )
 def test_ledger_checker_finds_each_contradiction(tmp_path, changes, outcome, complaint):
-    ledger, edge = Ledger("ledger", Recorder(tmp_path / "log"), [outcome, "unknown"]), RID(6, 0)
+    ledger = Ledger("ledger", Recorder(tmp_path / "log"), [outcome, "unknown"])
+    edge = RID(6, 0)
     state = {RID(5, position): {"balance": BALANCE} for position in range(ACCOUNTS)} | {
         A: {"balance": BALANCE - 5, "out_Payment": [edge]},
         B: {"balance": BALANCE + 5, "in_Payment": [edge]},
@@ -200,7 +202,8 @@ def test_ledger_checker_finds_each_contradiction(tmp_path, changes, outcome, com
     ],
 )
 def test_a_cut_has_exactly_the_transfers_before_it(bank, cut, has_transfer, says):
-    bank.transfers[0].sent_ms, bank.transfers[0].acknowledged_ms = 5000, 6000
+    bank.transfers[0].sent_ms = 5000
+    bank.transfers[0].acknowledged_ms = 6000
     final = [account(A, BALANCE - 100), account(B, BALANCE + 100), done(bank, 0)]
     records = final if has_transfer else [account(A, BALANCE), account(B, BALANCE)]
     bank.check_cut(cut, {one.rid: one for one in records}, {one.rid: one for one in final})

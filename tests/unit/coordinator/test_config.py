@@ -45,7 +45,8 @@ def test_invalid_values_are_rejected(values: dict[str, object], said: str) -> No
 
 
 def test_the_webhook_is_a_url_or_in_a_file_and_no_error_shows_it(tmp_path: Path) -> None:
-    url, file = "https://hooks.example.com:8443/T0/secret", tmp_path / "webhook"
+    url = "https://hooks.example.com:8443/T0/secret"
+    file = tmp_path / "webhook"
     file.write_text(f"{url}\n")
     assert (
         parse_coordinator_config({"webhook": url}).webhook
@@ -69,7 +70,8 @@ def test_the_webhook_is_a_url_or_in_a_file_and_no_error_shows_it(tmp_path: Path)
 
 
 def test_heartbeats_are_urls_by_policy_and_no_error_shows_them(tmp_path: Path) -> None:
-    url, file = "https://kuma.example.com/api/push/secret?status=up&ping=", tmp_path / "heartbeat"
+    url = "https://kuma.example.com/api/push/secret?status=up&ping="
+    file = tmp_path / "heartbeat"
     file.write_text(f"{url}\n")
     for value in ({"nightly": url, "hourly": str(file)}, f"nightly={url}, hourly={file}"):
         assert parse_coordinator_config({"heartbeats": value}).heartbeats == {"nightly": url, "hourly": url}

@@ -34,7 +34,8 @@ from tests.support.cluster import InProcessCluster
 from tests.support.coordinator.health import NOW_MS, find_problems, make_policy
 from tests.support.coordinator.parts import AnyRepositories, make_context
 
-KEY, OTHER_KEY = WorkKey(WorkKind.CHECK, "a"), WorkKey(WorkKind.CHECK, "b")
+KEY = WorkKey(WorkKind.CHECK, "a")
+OTHER_KEY = WorkKey(WorkKind.CHECK, "b")
 
 
 @contextlib.asynccontextmanager
@@ -80,7 +81,8 @@ async def test_failure_is_stored_when_the_cluster_accepts_writes_again() -> None
 
 async def test_hanging_work_delays_no_other_and_requests_repeat_it_once() -> None:
     may_end = asyncio.Event()
-    hanging, other = AsyncMock(side_effect=may_end.wait), AsyncMock()
+    hanging = AsyncMock(side_effect=may_end.wait)
+    other = AsyncMock()
     async with leading([WorkItem(KEY, hanging), WorkItem(OTHER_KEY, other, period_ms=10_000)]) as queue:
         for _ in range(3):
             queue.request(KEY.kind, KEY.repository)

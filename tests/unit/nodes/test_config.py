@@ -160,7 +160,8 @@ def test_any_bit_flip_in_identity_is_detected(tmp_path):
 
 
 def test_directory_lock_is_exclusive(tmp_path):
-    first, second = DataDirectory(tmp_path / "d"), DataDirectory(tmp_path / "d")
+    first = DataDirectory(tmp_path / "d")
+    second = DataDirectory(tmp_path / "d")
     first.lock()
     with raises_error(reasons.directory_in_use):
         second.lock()
@@ -242,7 +243,8 @@ def test_changed_config_has_new_addresses() -> None:
 
 
 def test_new_address_is_dropped_after_any_change_or_removal() -> None:
-    start, told = build_membership(n1="a:1", n2="b:2", n3="c:3"), {1: "x:1", 2: "y:2", 3: "z:3"}
+    start = build_membership(n1="a:1", n2="b:2", n3="c:3")
+    told = {1: "x:1", 2: "y:2", 3: "z:3"}
     assert find_unreplicated_addresses(told, start, start) == told
     assert find_unreplicated_addresses(told, start, build_membership(n1="x:1", n2="other:2")) == {}
     assert find_unreplicated_addresses(told, start, build_membership(n1="a:1", n2="y:2", n3="c:3")) == {

@@ -74,7 +74,8 @@ def test_held_level_does_not_rise_in_either_order(tmp_path: Path, monkeypatch: p
 def test_a_node_below_the_level_does_not_start_and_installs_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    newer, older = Replica(tmp_path / "newer", 1), Replica(tmp_path / "older", 2)
+    newer = Replica(tmp_path / "newer", 1)
+    older = Replica(tmp_path / "older", 2)
     older.apply_ok(tick(1))
     newer.apply_ok(raise_to(5))
     # An older version need not know the format of a newer store.
@@ -122,7 +123,8 @@ class Clock:
 
 
 async def test_command_above_cluster_level_is_not_proposed() -> None:
-    log, level = FakeConsensus(), ClusterLevel(level=1)
+    log = FakeConsensus()
+    level = ClusterLevel(level=1)
     proposals = Proposer(log, Clock(), lambda: level)  # type: ignore[arg-type]
     with raises_error(reasons.level_too_low, match="has level 1, and this request needs level 2"):
         await proposals.propose(timeout_s=1, release_lease=ReleaseLeaseRequest(), level=2)

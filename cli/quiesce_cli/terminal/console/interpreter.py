@@ -200,7 +200,8 @@ class Interpreter:
 
     def _print_rows(self, rows: Iterator[SqlRow]) -> tuple[int, bool]:
         """Show rows up to the limit. Return their number, and whether there are more. Output for programs has all."""
-        settings, session = self._session.settings, self._session
+        settings = self._session.settings
+        session = self._session
         limit = -1 if self._output.structured else settings.limit
         session.result = []
         table: list[SqlRow] = []
@@ -335,7 +336,8 @@ class Interpreter:
         self._output.print_result(json_form, text)
 
     def _print_info(self, object_kind: str, name: str) -> None:
-        schema, width = self._session.fetch_schema(), self._session.settings.width
+        schema = self._session.fetch_schema()
+        width = self._session.settings.width
         match object_kind:
             case "CLASS":
                 text, json_form = display.describe_class(schema, name, width)
@@ -352,7 +354,8 @@ class Interpreter:
     # --- other commands
 
     def _run_utility_statement(self, statement: UtilityStatement) -> None:
-        session, output = self._session, self._output
+        session = self._session
+        output = self._output
         match statement.verb, statement.subject:
             case "EXPORT", "DATABASE":
                 export_database(session, output, statement.arguments)
@@ -600,7 +603,8 @@ def restore_database(session: ConsoleSession, output: Output, arguments: str) ->
     file, options = split_file_and_options(arguments)
     if not file or options:
         raise InvalidRequest(detail="RESTORE DATABASE takes the name of a file, and no options")
-    path, target = Path(file), session.database_name
+    path = Path(file)
+    target = session.database_name
     point = open_user_file(path, session.passphrase_file, check_packs=False)
     names = [database.name for database in point.manifest.databases]
     run_recovery(

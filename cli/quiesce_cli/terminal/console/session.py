@@ -110,7 +110,10 @@ class ConsoleSession:
 
     def use_database(self, database: str | None) -> None:
         """Open another database, or close the current one with None."""
-        self.database, self.result, self.record, self._script = database, [], None, None
+        self.database = database
+        self.result = []
+        self.record = None
+        self._script = None
 
     def switch_cluster(self, cluster: str, action: Callable[[Client], Result]) -> Result:
         """Call `action` with a client of another cluster, and switch to that cluster with no open database.
@@ -124,7 +127,8 @@ class ConsoleSession:
             client.close()
             raise
         self.client.close()
-        self._client, self.cluster = client, cluster
+        self._client = client
+        self.cluster = cluster
         self.use_database(None)
         return result
 
@@ -156,7 +160,8 @@ class SnapshotSession(ConsoleSession):
 
         cleanup = ExitStack()
         self.opened = cleanup.enter_context(open_point(source, database))
-        previous, self._cleanup = self._cleanup, cleanup
+        previous = self._cleanup
+        self._cleanup = cleanup
         previous.close()
 
     def _open_script_session(self) -> ScriptSession:

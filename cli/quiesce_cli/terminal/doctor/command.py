@@ -60,7 +60,8 @@ def run_doctor(output: Output, files: Sequence[Path], cluster: str, coordinator:
     """
     findings = run_all_checks(files, cluster, coordinator).findings
     counts = {severity: sum(finding.severity is severity for finding in findings) for severity in Severity}
-    errors, warnings = counts[Severity.ERROR], counts[Severity.WARNING]
+    errors = counts[Severity.ERROR]
+    warnings = counts[Severity.WARNING]
     json_form = {"errors": errors, "warnings": warnings, "checks": findings}
     output.print_result(json_form, format_findings(findings))
     return ExitCode.ATTENTION if errors else ExitCode.SUCCESS
@@ -78,12 +79,14 @@ def format_findings(findings: Iterable[Diagnosis]) -> str:
 
 def run_all_checks(config_files: Sequence[Path], cluster: str, coordinator: str) -> DoctorReport:
     """Run all checks. With configuration files, the daemons' own certificates and addresses are used."""
-    daemons, findings = [], []
+    daemons = []
+    findings = []
     for file in config_files:
         try:
             daemons.append(read_daemon_config(file))
         except InvalidConfiguration as error:
-            problem, remedy = error.fields["detail"], "Correct the file: docs/reference/settings.md"
+            problem = error.fields["detail"]
+            remedy = "Correct the file: docs/reference/settings.md"
             findings.append(Diagnosis("configuration", Severity.ERROR, problem, remedy))
     if config_files and not findings:
         findings.append(

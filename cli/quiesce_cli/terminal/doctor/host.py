@@ -42,7 +42,8 @@ from quiesce_node.config import parse_node_config
 _CONNECT_TIMEOUT_S = 2.0
 # Each write waits for an fsync on a majority of the nodes.
 _SLOW_FSYNC_S = 0.02
-_FSYNC_SAMPLES, _FSYNC_LIMIT_S = 20, 2.0
+_FSYNC_SAMPLES = 20
+_FSYNC_LIMIT_S = 2.0
 _VOLATILE_FILE_SYSTEMS = frozenset(("ramfs", "tmpfs"))
 _NETWORK_FILE_SYSTEMS = frozenset(
     ("9p", "ceph", "cifs", "fuse.glusterfs", "fuse.sshfs", "lustre", "nfs", "nfs4", "smb3")
@@ -208,9 +209,11 @@ def check_open_files(daemon: HostedDaemon) -> Iterator[Problem]:
     """Find out whether the daemon may open enough files. It raises the soft limit itself."""
     needed = CONNECTIONS + RESERVED_FILES
     if pid := daemon.find_running_pid():
-        limit, subject = _read_open_files_limit(pid), daemon.name
+        limit = _read_open_files_limit(pid)
+        subject = daemon.name
     else:
-        limit, subject = resource.getrlimit(resource.RLIMIT_NOFILE)[1], "a process of this session"
+        limit = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+        subject = "a process of this session"
     if limit != resource.RLIM_INFINITY and limit < needed:
         yield make_warning(
             f"{subject[0].upper()}{subject[1:]} may open only {limit:,} files, "

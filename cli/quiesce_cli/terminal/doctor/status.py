@@ -100,7 +100,8 @@ async def read_health(cluster: str, coordinator: str) -> tuple[HealthReport, Hea
 
 
 def _format_standby(report: HealthReport) -> str:
-    source, cursor = report.replication.source, report.replication.cursor
+    source = report.replication.source
+    cursor = report.replication.cursor
     return (
         f"Standby of cluster {source.cluster_id} in repository {source.repository}: it has the state of "
         f"{format_time(cursor.time_ms)}, lag {format_duration(report.standby_lag_ms / 1000)}."
@@ -130,7 +131,8 @@ def _format_archive(archive: ArchiveStatus) -> list[str]:
 
 
 def _format_progress(archive: ArchiveStatus) -> str:
-    position, lag = ChangePosition.from_message(archive.archived), format_duration(archive.lag_ms / 1000)
+    position = ChangePosition.from_message(archive.archived)
+    lag = format_duration(archive.lag_ms / 1000)
     return f"archived up to position {position}, lag {lag}" if archive.HasField("archived") else "not begun"
 
 

@@ -53,7 +53,8 @@ def open_point(source: Source, database: str) -> Iterator[OpenedPoint]:
     """
 
     def open_locally(point: RecoveryPoint, resolved: ResolvedTarget | None) -> OpenedPoint:
-        snapshot, is_encrypted = summarise_for_reader(point.manifest), point.repository.protection.encrypted
+        snapshot = summarise_for_reader(point.manifest)
+        is_encrypted = point.repository.protection.encrypted
         return OpenedPoint(source, point.open_database(database), snapshot, is_encrypted, resolved)
 
     if file := source.file:
@@ -95,7 +96,8 @@ class DirectRoute:
 
     def find_point(self, database: str = "") -> tuple[Manifest, ResolvedTarget | None]:
         """Return the source's snapshot, and what its target means. With `database`, only its statements count."""
-        source, on_wait = self._source, pass_output(lambda output, text: output.print_message(text))
+        source = self._source
+        on_wait = pass_output(lambda output, text: output.print_message(text))
         return find_point(
             self.repository, source.snapshot, source.source_cluster, source.target, database=database, on_wait=on_wait
         )

@@ -213,7 +213,8 @@ class FileUpload:
     async def __aiter__(self) -> AsyncIterator[Any]:
         call_number = self._ended_calls
         yield self._header
-        sent_bytes, request_type = 0, type(self._header)
+        sent_bytes = 0
+        request_type = type(self._header)
         while True:
             # The coordinator confirms only a full window, so the client must not wait earlier.
             while sent_bytes >= self._limit_bytes and call_number == self._ended_calls:

@@ -34,7 +34,8 @@ if TYPE_CHECKING:
     from quiesce.v1.recovery_target_pb2 import RecoveryTarget
 
 # Each call asks for twice as many pages as the one before, so that a query that ends early has not fetched much.
-_FIRST_PAGES, _MAX_PAGES = 4, 1_024
+_FIRST_PAGES = 4
+_MAX_PAGES = 1_024
 # The coordinator may still find this too many. The call is then split.
 _IDS_PER_CALL = 1_000
 
@@ -228,8 +229,10 @@ class AsyncServedDatabase:
     async def _call(self, call: RpcCall[ResponseT]) -> ResponseT:
         """Send a request about this database."""
         request = call.request
-        request.repository, request.snapshot_id = self._repository, self.snapshot.id
-        request.database, request.max_response_bytes = self.definition.name, MESSAGE_BYTES
+        request.repository = self._repository
+        request.snapshot_id = self.snapshot.id
+        request.database = self.definition.name
+        request.max_response_bytes = MESSAGE_BYTES
         if self.point is not None:
             request.until.CopyFrom(self.point.proto.position)
         return await self._client._call(call)  # noqa: SLF001  one library
@@ -284,9 +287,11 @@ class ServedDatabase:
 
     def read_pages(self, pages: Iterable[PageSummary]) -> Iterator[list[records_pb2.Record]]:
         """Yield the records of pages. `PointDatabase.read_pages` has the details."""
-        unrequested, pending = iter(pages), deque[PageSummary]()
+        unrequested = iter(pages)
+        pending = deque[PageSummary]()
         # The number of records of the first pending page that were already yielded.
-        done, page_count = 0, _FIRST_PAGES
+        done = 0
+        page_count = _FIRST_PAGES
         while True:
             pending += islice(unrequested, page_count - len(pending))
             if not pending:
@@ -299,7 +304,8 @@ class ServedDatabase:
             start = 0
             while start < len(records):
                 batch = records[start : start + pending[0].records - done]
-                start, done = start + len(batch), done + len(batch)
+                start = start + len(batch)
+                done = done + len(batch)
                 if done == pending[0].records:
                     pending.popleft()
                     done = 0

@@ -77,7 +77,8 @@ class SingleRead:
             ViewNeeded: the query needs more reads, or its definition is not confirmed.
             QuiesceError: the read has failed, or the query has failed with the current definition.
         """
-        rows, size_bytes = [], 0
+        rows = []
+        size_bytes = 0
         try:
             for row in run_query():
                 rows.append(row)
@@ -96,7 +97,8 @@ class SingleRead:
         if self._has_sent or not isinstance(request, LookupRequest | ReadRangesRequest):
             raise ViewNeeded
         self._has_sent = True
-        request.database, request.definition_digest = self._definition.schema.name, self._definition.digest
+        request.database = self._definition.schema.name
+        request.definition_digest = self._definition.digest
         try:
             response = await self._send(select_method, request)
         except QuiesceError as error:

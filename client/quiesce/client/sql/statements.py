@@ -109,7 +109,8 @@ def execute_query(
     options: StatementOptions = DEFAULT_OPTIONS,
 ) -> Generator[SqlRow]:
     """Parse a query, and return its rows. AsyncDatabase.query describes the arguments and errors."""
-    access, select = ClientDatabase(client, loop, database, options), parse_argument(statement, values, named_values)
+    access = ClientDatabase(client, loop, database, options)
+    select = parse_argument(statement, values, named_values)
     rows_of_view = run_query(access, select)
     definition = client.definitions.get(database)
     if definition is None or not isinstance(select, Select) or not may_need_one_read(select):

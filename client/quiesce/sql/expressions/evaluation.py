@@ -115,7 +115,8 @@ def compile_expression(expression: syntax.Expression, context: EvaluationContext
             return _compile_call(name, [compile_expression(base, context)], arguments, context)
         case syntax.Arithmetic(operator, left, right):
             compile_operand = compile_expression if operator == "||" else compile_single_value
-            evaluate_left, evaluate_right = compile_operand(left, context), compile_operand(right, context)
+            evaluate_left = compile_operand(left, context)
+            evaluate_right = compile_operand(right, context)
             return lambda row: count_value(apply_arithmetic(operator, evaluate_left(row), evaluate_right(row)))
         case syntax.Negative(syntax.Literal(Long(magnitude))) if magnitude in _SMALLEST_INTEGERS:
             return lambda _: _SMALLEST_INTEGERS[magnitude]
@@ -240,7 +241,8 @@ def _compile_subscript(base: syntax.Expression, key: syntax.Expression, context:
     evaluate_key = compile_single_value(key, context)
 
     def get_item(row: SqlRow) -> Any:
-        value, subscript = evaluate_base(row), evaluate_key(row)
+        value = evaluate_base(row)
+        subscript = evaluate_key(row)
         if is_string(subscript):
             member = get_member(value, subscript, context)
             # As in OrientDB: a collection of one item gives its member, and not a list.
@@ -285,7 +287,8 @@ def _compile_call(
 
         return follow_edges
     function = get_builtin_function(name, len(arguments), is_method=bool(base))
-    call, count_value = function.call, context.meter.count_value
+    call = function.call
+    count_value = context.meter.count_value
     if function.takes_now:
         call = partial(call, convert(context.now_ms, ValueType.DATETIME, context.schema.time_zone))
     return lambda row: count_value(
@@ -318,7 +321,8 @@ def _compile_predicate(expression: syntax.Expression, context: EvaluationContext
         case syntax.Between(operand, low, high):
             return _compile_between((operand, low, high), context)
         case syntax.ContainsWhere(operand, condition):
-            evaluate, predicate = compile_expression(operand, context), _compile_item_condition(condition, context)
+            evaluate = compile_expression(operand, context)
+            predicate = _compile_item_condition(condition, context)
             return lambda row: any_item_matches(evaluate(row), predicate, context)
         case syntax.Comparison():
             return _compile_comparison(expression, context)
@@ -358,7 +362,8 @@ def any_item_matches(value: Any, predicate: Callable[[SqlRow], bool], context: E
 def _compile_comparison(expression: syntax.Comparison, context: EvaluationContext) -> Evaluator:
     operator = expression.operator
     compile_operand = compile_single_value if operator in SINGLE_VALUE_OPERATORS else compile_expression
-    left, right = compile_operand(expression.left, context), compile_operand(expression.right, context)
+    left = compile_operand(expression.left, context)
+    right = compile_operand(expression.right, context)
     if operator is syntax.Comparator.INSTANCEOF:
         return lambda row: _is_instance_of(left(row), right(row), context)
     if operator in (syntax.Comparator.IN, syntax.Comparator.NOT_IN) and _is_constant_list(expression.right):
@@ -370,9 +375,11 @@ def _compile_comparison(expression: syntax.Comparison, context: EvaluationContex
     ignores_case = _compile_collation((expression.left, expression.right), context.schema)
 
     def compare_with_collation(row: SqlRow) -> bool:
-        left_value, right_value = left(row), right(row)
+        left_value = left(row)
+        right_value = right(row)
         if ignores_case(row.class_name):
-            left_value, right_value = _lower_case_value(left_value), _lower_case_value(right_value)
+            left_value = _lower_case_value(left_value)
+            right_value = _lower_case_value(right_value)
         return test(left_value, right_value)
 
     match expression.left, expression.right:

@@ -114,7 +114,8 @@ def _cast_to_datetime(now: datetime, value: Any) -> Any:
 
 
 def _cast_to_date(now: datetime, value: Any) -> Any:
-    time, zone = _cast_to_datetime(now, value), now.tzinfo or UTC
+    time = _cast_to_datetime(now, value)
+    zone = now.tzinfo or UTC
     return convert(convert(time, ValueType.DATE, zone), ValueType.DATETIME, zone)
 
 
@@ -138,7 +139,8 @@ def _refuse_link(value: Any, method: str) -> None:
         raise StatementNotSupported(what=f".{method}() of a link", instead=": select the record")
 
 
-_INTEGER, _STRING = ValueType.INTEGER, ValueType.STRING
+_INTEGER = ValueType.INTEGER
+_STRING = ValueType.STRING
 METHODS: dict[str, BuiltinFunction] = {
     "size": BuiltinFunction(_get_size, range(1)),
     "length": BuiltinFunction(lambda value: 0 if value is None else len(to_java_text(value)), range(1)),

@@ -176,7 +176,8 @@ class LinkCache:
                 except LinkCacheMiss:
                     if len(self._missing_rids) >= GET_IDS:
                         break
-            missing_rids, self._missing_rids = list(self._missing_rids), {}
+            missing_rids = list(self._missing_rids)
+            self._missing_rids = {}
             while done in results:
                 result, self._meter.computed_bytes = results.pop(done)
                 results_bytes -= self._meter.computed_bytes

@@ -53,7 +53,8 @@ class LikePattern:
         # This rejects most records of a scan without the slow loop.
         if self._longest_literal not in text:
             return False
-        state, wildcard_masks = 1, (self._question_mask, self._percent_mask)
+        state = 1
+        wildcard_masks = (self._question_mask, self._percent_mask)
         for character in text:
             advance_mask, keep_mask = self._masks.get(character, wildcard_masks)
             state = (state & advance_mask) << 1 | state & keep_mask

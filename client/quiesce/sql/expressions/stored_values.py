@@ -77,7 +77,8 @@ class RowDecoder:
         row = RecordRow.from_record(record, self._schema.time_zone)
         if row.kind is not _DOCUMENT:
             return row
-        document, json_fields = row.document, None
+        document = row.document
+        json_fields = None
         for name, declared in self._get_properties(record.rid.cluster).items():
             value = document.get(name)
             if type(value) in declared.plain_classes or not declared.needs_conversion(value):

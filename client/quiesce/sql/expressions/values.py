@@ -84,13 +84,15 @@ def _choose_common_type(left_type: ValueType, right_type: ValueType) -> ValueTyp
 
 def _convert_to_common_type(left: Any, right: Any) -> tuple[ValueType, Any, Any] | None:
     """Return the type in which two values are compared, and both values in it. Return None if there is none."""
-    left_type, right_type = get_type(left), get_type(right)
+    left_type = get_type(left)
+    right_type = get_type(right)
     if left is None or right is None:
         return None
     if left_type is right_type:
         return left_type, left, right
     are_numbers = left_type in _NUMBER_RANKS and right_type in _NUMBER_RANKS
-    common_type, zone = _choose_common_type(left_type, right_type), get_time_zone(left, right)
+    common_type = _choose_common_type(left_type, right_type)
+    zone = get_time_zone(left, right)
     try:
         left, right = convert(left, common_type, zone), convert(right, common_type, zone)
     except InvalidTimeText as error:
@@ -140,7 +142,8 @@ def compile_equality_test(items: Sequence[Any]) -> Callable[[Any], bool]:
         return None
 
     def equals_any_item(value: Any) -> bool:
-        common_type, zone = _choose_common_type(get_type(value), item_type), get_time_zone(value, items[0])
+        common_type = _choose_common_type(get_type(value), item_type)
+        zone = get_time_zone(value, items[0])
         if (keys := compute_keys(common_type, zone)) is not None:
             with suppress(ValueError):
                 return ORDER_KEYS[common_type](convert(value, common_type, zone)) in keys
@@ -166,7 +169,8 @@ def compare_values(left: Any, right: Any) -> int | None:
     if converted is None or converted[0] not in ORDER_KEYS:
         return None
     make_key = ORDER_KEYS[converted[0]]
-    left, right = make_key(converted[1]), make_key(converted[2])
+    left = make_key(converted[1])
+    right = make_key(converted[2])
     return int(left > right) - int(left < right)
 
 
@@ -194,7 +198,8 @@ def matches_like_pattern(value: Any, pattern: Any) -> bool:
     """Return whether `value LIKE pattern`. % matches any text, ? matches any character, and case is ignored."""
     if any(operand is None or is_multi_value(operand) for operand in (value, pattern)):
         return False
-    subject, pattern_text = to_java_text(value), to_java_text(pattern)
+    subject = to_java_text(value)
+    pattern_text = to_java_text(pattern)
     return bool(subject) and bool(pattern_text) and compile_like_pattern(pattern_text).matches(subject)
 
 
@@ -257,7 +262,8 @@ def _weigh_character(character: str) -> tuple[tuple[int, ...], ...]:
     """Return the weights that a character adds at each level: letter, accent and case."""
     if character in _EXPANSIONS:
         return tuple(tuple(_iterate_weights(_EXPANSIONS[character], level)) for level in range(3))
-    category, unlisted_weight = unicodedata.category(character), _UNLISTED_WEIGHT_BASE + ord(character)
+    category = unicodedata.category(character)
+    unlisted_weight = _UNLISTED_WEIGHT_BASE + ord(character)
     if character in _SECONDARY_WEIGHTS or category == "Mn":
         return (), (_SECONDARY_WEIGHTS.get(character, unlisted_weight),), ()
     if category == "Cc":

@@ -91,7 +91,8 @@ def _describe_ignored_arguments(command: str, words: list[str]) -> list[str]:
     """Return the words after the URL without effect: user, password, and the storage and type of a new database."""
     ignored_parts = []
     if words and not (command == "CREATE DATABASE" and words[0].lower() in _LOCAL_SCHEMES):
-        ignored_parts, words = [_CREDENTIALS], words[2:]
+        ignored_parts = [_CREDENTIALS]
+        words = words[2:]
     if command == "CREATE DATABASE":
         for allowed_words, text in ((_LOCAL_SCHEMES, "storage type"), (_DATABASE_TYPES, "database type")):
             if words and words[0].lower() in allowed_words:

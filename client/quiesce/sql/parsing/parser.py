@@ -185,10 +185,13 @@ def _translate_syntax_error(error: UnexpectedInput, text: str, first_line: int, 
         allowed = error.accepts or error.expected
         line, column = (error.line, error.column) if token.type != "$END" else _find_end_position(text)
     elif isinstance(error, UnexpectedCharacters):
-        unexpected, allowed = text[error.pos_in_stream or 0 :][:1], error.allowed or set()
-        line, column = error.line, error.column
+        unexpected = text[error.pos_in_stream or 0 :][:1]
+        allowed = error.allowed or set()
+        line = error.line
+        column = error.column
     else:
-        unexpected, allowed = "the end", set(error.expected) if isinstance(error, UnexpectedEOF) else set()
+        unexpected = "the end"
+        allowed = set(error.expected) if isinstance(error, UnexpectedEOF) else set()
         line, column = _find_end_position(text)
     if unexpected.upper() in _UNSUPPORTED_CLAUSES:
         return StatementNotSupported(what=unexpected.upper(), instead="")
@@ -280,7 +283,8 @@ def split_script(script: str) -> Iterator[ScriptStatement]:
     lines that begin with # or //.
     """
     text: list[str] = []
-    line, column = 1, 1
+    line = 1
+    column = 1
     for token in _SCRIPT_TOKEN.finditer(script):
         if token["end"] is not None and _HOST.fullmatch("".join(text)) and _HOSTS.match(script, token.end()):
             text.append(token[0])

@@ -194,7 +194,8 @@ class _IndexChooser:
         fields: list[Expression] = [Field(index_field.name) for index_field in index.fields]
         if order_by[0].expression not in fields:
             return None
-        first, descending = fields.index(order_by[0].expression), order_by[0].descending
+        first = fields.index(order_by[0].expression)
+        descending = order_by[0].descending
         columns = self._build_columns(index, where)
         if not all(column and len(column) == 1 and is_single_value(column[0]) for column in columns[:first]):
             self.problems[index.name] = "for its order, each earlier field of the index must equal one value"
@@ -251,7 +252,9 @@ class _IndexChooser:
         self, index: IndexDefinition, columns: Sequence[list[KeyInterval] | None]
     ) -> IndexRanges | None:
         """Return ranges of whole keys: the values of the first fields, followed by the ranges of one more field."""
-        ranges, equal_fields, bounds = [build_prefix_range(b"")], 0, 0
+        ranges = [build_prefix_range(b"")]
+        equal_fields = 0
+        bounds = 0
         for column in (column or [] for column in takewhile(lambda column: column is not None, columns)):
             if equal_fields and _are_too_many_to_combine(ranges, column):
                 break

@@ -181,7 +181,8 @@ class ClassReader:
     def _read_first_rows(self, order: IndexOrder) -> dict[RID, SqlRow]:
         """Return the first `row_count` rows that match, and all that tie with the last of them."""
         rows: dict[RID, SqlRow] = {}
-        missing_count, size_bytes = self._row_count, 0
+        missing_count = self._row_count
+        size_bytes = 0
         ties: KeyInterval | None = None
         for page in self._read_pages(
             order.source,

@@ -138,7 +138,9 @@ def merge_ranges(ranges: Iterable[KeyInterval]) -> list[KeyInterval]:
 
 
 def _intersect_ranges(left: Sequence[KeyInterval], right: Sequence[KeyInterval]) -> list[KeyInterval]:
-    common, i, j = [], 0, 0
+    common = []
+    i = 0
+    j = 0
     while i < len(left) and j < len(right):
         common.append(KeyInterval(max(left[i].begin, right[j].begin), min(left[i].end, right[j].end)))
         i, j = (i + 1, j) if left[i].end < right[j].end else (i, j + 1)
@@ -219,7 +221,8 @@ class KeyRangeBuilder:
     def _build_predicate_ranges(
         self, condition: Expression | None, index_field: IndexField
     ) -> list[KeyInterval] | None:
-        name, by_value = index_field.name, index_field.by == IndexField.BY_VALUE
+        name = index_field.name
+        by_value = index_field.by == IndexField.BY_VALUE
         match condition:
             case IsNull(Field(field), negated) if field == name and by_value:
                 return [ALL_VALUES if negated else build_prefix_range(NULL)]
@@ -280,7 +283,8 @@ class KeyRangeBuilder:
         return ranges
 
     def _check_field(self, index_field: IndexField, *, needs_order: bool) -> None:
-        name, schema = index_field.name, self._schema
+        name = index_field.name
+        schema = self._schema
         if problem := find_type_problem(index_field, self._class_name, schema):
             raise _UnusableCondition(problem)
         if index_field.key_type == "LINK" and needs_order:

@@ -428,7 +428,8 @@ class QueryExecutor:
         orders = [compile_sort_value(_resolve_aliases(key.expression, aliases), context) for key in select.order_by]
 
         def compute_result(row: SqlRow) -> KeyedRow:
-            result, keys = project(row), [make_sort_key(self._meter.count_value(order(row))) for order in orders]
+            result = project(row)
+            keys = [make_sort_key(self._meter.count_value(order(row))) for order in orders]
             return self.add_computed_size(result), keys
 
         return (result for _, result in self.links.compute_for_each(rows, compute_result))
@@ -437,7 +438,8 @@ class QueryExecutor:
         """Yield the result of each group, with its sort keys."""
         if not select.projections:
             raise StatementNotSupported(what="GROUP BY without columns", instead=": name the columns after SELECT")
-        extractor, aliases = AggregateExtractor(), _collect_aliases(select)
+        extractor = AggregateExtractor()
+        aliases = _collect_aliases(select)
         columns = [
             (get_column_name(projection), extractor.extract_aggregates(projection.expression))
             for projection in select.projections

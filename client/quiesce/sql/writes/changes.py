@@ -169,7 +169,9 @@ def _split_into_batches(records: Iterable[RecordRow], count_writes: Callable[[Re
         record_writes = count_writes(record)
         if batch and (write_count + record_writes > BATCH_RECORDS or size_bytes >= BATCH_BYTES):
             yield _Batch(batch, is_last=False)
-            batch, write_count, size_bytes = [], 0, 0
+            batch = []
+            write_count = 0
+            size_bytes = 0
         batch.append(record)
         write_count += record_writes
         size_bytes += record.size
@@ -189,7 +191,8 @@ class WriteExecutor:
         self._now_ms = read_clock_ms()
         self._removed_links = RemovedLinks()
         # Only the cluster knows the work of a write, so these shrink after it has refused one.
-        self._max_records, self._max_edges = BATCH_RECORDS, MAX_DETACHED_EDGES
+        self._max_records = BATCH_RECORDS
+        self._max_edges = MAX_DETACHED_EDGES
         self._returned: ReturnedRows | None = None
 
     def compute_returned_rows(self) -> list[SqlRow]:
@@ -258,7 +261,8 @@ class WriteExecutor:
         if not records:
             return []
         written = self._send_writes(records, writes)
-        self._progress.applied, self._progress.batches = len(records), 1
+        self._progress.applied = len(records)
+        self._progress.batches = 1
         return [
             RecordRow(rid, version, record.document, size=len(write.body or b""))
             for record, write, (rid, version) in zip(records, writes, written, strict=True)
@@ -291,7 +295,8 @@ class WriteExecutor:
 
     def _upsert_once(self, statement: Update) -> tuple[int, list[RecordRow]]:
         with self._open_statement_view(statement) as view:
-            plan, reader = plan_upsert(statement, view.schema), _StatementReader(view, statement, self._now_ms)
+            plan = plan_upsert(statement, view.schema)
+            reader = _StatementReader(view, statement, self._now_ms)
             count = self._write_matching(_BatchedStatement(statement, partial(_plan_update, statement)), reader)
             if count or statement.limit == 0:
                 return count, []
@@ -366,7 +371,9 @@ class WriteExecutor:
         self, batched: _BatchedStatement, batch: list[RecordRow], reader: _StatementReader, *, is_last: bool
     ) -> int:
         """Change the records of a batch that still match, and return their number."""
-        count, retry, is_vertex_detached = 0, 0, False
+        count = 0
+        retry = 0
+        is_vertex_detached = False
         while step := batch[: self._max_records]:
             plan = None
             try:
@@ -396,7 +403,8 @@ class WriteExecutor:
                 self._removed_links.add_writes(plan.writes, reader.view.schema)
             is_vertex_detached = bool(plan.detached_edges)
             if not is_vertex_detached:
-                batch, retry = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :], 0
+                batch = [record for record in step if record.rid in plan.deferred_rids] + batch[len(step) :]
+                retry = 0
         return count
 
     def _write_plan(self, plan: _BatchPlan, records: list[RecordRow], *, is_last: bool) -> int:

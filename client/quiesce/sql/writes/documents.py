@@ -204,7 +204,8 @@ class _DocumentEditor:
     # --- SET
 
     def _evaluate_assigned_value(self, assignment: Assignment) -> Any:
-        path, expression = assignment.path, assignment.value
+        path = assignment.path
+        expression = assignment.value
         if assignment.operator != "=":
             expression = Arithmetic(assignment.operator[0], path, expression)
         is_compound = isinstance(expression, Arithmetic) and expression.operator != "||" and expression.left == path

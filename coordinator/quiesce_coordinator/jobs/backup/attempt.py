@@ -111,7 +111,9 @@ async def run_backup(runner: JobRunner, context: BackupContext) -> Job:
 
 
 async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWriter) -> Job:
-    job, backup, timeouts = runner.job, runner.job.backup, context.timeouts
+    job = runner.job
+    backup = runner.job.backup
+    timeouts = context.timeouts
     unreachable_nodes: set[int] = set()
     if job.attempts > 1:
         await BackupAttempt(runner, context, writer, unreachable_nodes).clean_up_after_takeover()
@@ -139,7 +141,9 @@ async def _run_attempts(runner: JobRunner, context: BackupContext, writer: JobWr
 
 def _count_failure(job: Job, failed: StepFailed) -> bool:
     """Count a failed attempt, and blame its replica if that is at fault. Return whether another attempt may help."""
-    backup, step, error = job.backup, failed.step, failed.error
+    backup = job.backup
+    step = failed.step
+    error = failed.error
     if failed.follows_suspension:
         # It counts as a takeover.
         return True
@@ -188,8 +192,12 @@ class BackupAttempt:
     ) -> None:
         self._writer = writer
         self._unreachable_nodes = unreachable_nodes
-        self._runner, self._job, self._backup = runner, runner.job, runner.job.backup
-        self._context, self._nodes, self._timeouts = context, context.nodes, context.timeouts
+        self._runner = runner
+        self._job = runner.job
+        self._backup = runner.job.backup
+        self._context = context
+        self._nodes = context.nodes
+        self._timeouts = context.timeouts
         self._lease = BackupLease(context.nodes, runner)
         # The voters that were healthy when the replica was chosen. The job would wait in vain for the others.
         self._voters: list[int] = []
@@ -198,7 +206,8 @@ class BackupAttempt:
 
     async def run(self) -> None:
         """Publish a snapshot. Raises StepFailed or JobCancelled, after the lease is released."""
-        timeouts, backup = self._timeouts, self._backup
+        timeouts = self._timeouts
+        backup = self._backup
         await self._run_step(BackupStep.CHECK, self._check_repository(), timeouts.check_ms)
         choose_ms = timeouts.choose_ms if self._job.attempts == 1 else timeouts.recover_ms
         replica = await self._run_step(BackupStep.CHOOSE, self._choose(backup.request.node_id, choose_ms), choose_ms)
@@ -256,7 +265,8 @@ class BackupAttempt:
 
     async def _check_repository(self) -> None:
         """Check the repository, and announce the job there, before any replica is drained."""
-        repository, seconds = self._repository, self._timeouts.check_ms / 1000
+        repository = self._repository
+        seconds = self._timeouts.check_ms / 1000
         with self._runner.outlast_outages(self._repository.location):
             if self._backup.node_id:
                 # An earlier attempt has passed the whole check. But it may have failed because the repository hangs.
@@ -269,7 +279,8 @@ class BackupAttempt:
             await self._writer.announce()
 
     async def _check_before_first_attempt(self) -> None:
-        repository, request = self._repository, self._backup.request
+        repository = self._repository
+        request = self._backup.request
         is_new = not repository.expected_protection.id
         await repository.check_writable(create=request.create_repository)
         # Both take several round trips to a distant bucket, so they run at the same time.
@@ -284,7 +295,8 @@ class BackupAttempt:
 
     async def _check_node_access(self, *, is_new_repository: bool) -> None:
         """Ask the nodes whether they can write to the repository. Raises NodeCannotWrite if none can."""
-        repository, backup = self._repository, self._backup
+        repository = self._repository
+        backup = self._backup
 
         async def survey_access() -> cluster.RepositoryAccess:
             protection = repository.expected_protection.to_message()
@@ -310,7 +322,8 @@ class BackupAttempt:
 
     async def _choose(self, node_id: int, timeout_ms: int) -> ReplicaCandidate:
         """Choose the replica; `node_id` 0: any. Wait for an election, or for a node that catches up or restarts."""
-        backup, is_retry = self._backup, self._job.attempts > 1
+        backup = self._backup
+        is_retry = self._job.attempts > 1
         while True:
             may_recover = is_retry
             try:
@@ -340,7 +353,8 @@ class BackupAttempt:
         self._voters = [voter.node_id for voter in survey.replicas if voter.healthy]
         self._job.snapshot_id = generate_id()
         backup.node_id, backup.replicas, backup.epoch = replica.node_id, len(survey.replicas), 0
-        backup.drained, backup.drain_reason = replica.drain, replica.drain_reason
+        backup.drained = replica.drain
+        backup.drain_reason = replica.drain_reason
         self._runner.add_event(f"node {replica.node_id} was chosen: {replica.reason}")
         return replica
 
@@ -421,8 +435,11 @@ class BackupAttempt:
         self, position: CheckpointPosition, tracker: ImpactTracker
     ) -> tuple[bytes, dict[int, str]]:
         """Return the draft of the manifest, and the content ids by node. Another replica that fails has no vote."""
-        runner, stall_s, loop = self._runner, self._timeouts.stall_ms / 1000, asyncio.get_running_loop()
-        started_s, mismatch = loop.time(), None
+        runner = self._runner
+        stall_s = self._timeouts.stall_ms / 1000
+        loop = asyncio.get_running_loop()
+        started_s = loop.time()
+        mismatch = None
         async with tracker.measure(self._backup.clients.CopyFrom):
             try:
                 draft, content = await upload_pages(runner, self._nodes, self._repository, self._writer.id, stall_s)
@@ -455,7 +472,8 @@ class BackupAttempt:
         return SnapshotOrigin(self._job.policy, self._backup.manual_run, position.time_ms, lineage_fields)
 
     async def _publish(self, draft: bytes, content_ids: dict[int, str], origin: SnapshotOrigin) -> None:
-        job, backup = self._job, self._backup
+        job = self._job
+        backup = self._backup
         impact = await build_manifest_impact(self._nodes, job)
         # A coordinator that takes over after this commit settles the publication. After an earlier takeover, this
         # coordinator stops here.
@@ -501,7 +519,8 @@ class BackupAttempt:
 
     async def _release_lease(self) -> None:
         """Release the lease, and wait until the replica serves. A failure is only logged, because the lease expires."""
-        backup, timeouts = self._backup, self._timeouts
+        backup = self._backup
+        timeouts = self._timeouts
         with contextlib.suppress(StepFailed):
             release = release_own_lease(self._nodes, self._job, self._lease.epoch)
             await self._run_step(BackupStep.RELEASE, release, timeouts.release_ms, interruptible=False)

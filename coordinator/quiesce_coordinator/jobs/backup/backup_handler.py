@@ -51,7 +51,8 @@ class BackupHandler(JobHandler):
 
     async def prepare(self, job: Job) -> None:
         """Add the defaults. Raises InvalidRequest, UnknownRepository, WrongCluster or UnknownDatabase."""
-        request, repositories = job.backup.request, self._context.repositories
+        request = job.backup.request
+        repositories = self._context.repositories
         repository = repositories.get(request.repository)
         request.lease_ms = request.lease_ms or self._context.timeouts.lease_ms
         if not MIN_LEASE_MS <= request.lease_ms <= MAX_LEASE_MS:
@@ -68,7 +69,8 @@ class BackupHandler(JobHandler):
         # Where the cluster has used a repository, an empty directory is a missing mount.
         request.create_repository |= not repository.expected_protection.id
         request.DiscardUnknownFields()
-        job.id, job.repository = job.id or f"job-{generate_id()}", repository.location
+        job.id = job.id or f"job-{generate_id()}"
+        job.repository = repository.location
 
     async def _check_request(self, request: CreateBackupRequest | PreviewBackupRequest) -> None:
         if request.drain not in Drain.values():

@@ -162,14 +162,17 @@ def _build_replica_status(
             f"does not answer ({response.fields.get('detail', response.reason)})" if response else "is not known yet"
         )
     elif not is_leader and member.HasField("active") and not member.active:
-        detail, transient = "answers, but the leader does not hear of it", True
+        detail = "answers, but the leader does not hear of it"
+        transient = True
     else:
-        healthy, serving = True, response.serving == SERVING_STATE_SERVING
+        healthy = True
+        serving = response.serving == SERVING_STATE_SERVING
         transient = response.serving == SERVING_STATE_CATCHING_UP
         detail = f"is {ServingState.Name(response.serving).removeprefix('SERVING_STATE_')}"
     diverged = member.node_id in leader.diverged_nodes
     if diverged:
-        serving, detail = False, "has diverged"
+        serving = False
+        detail = "has diverged"
     match_index = leader.commit_index if is_leader or not member.HasField("match_index") else member.match_index
     tags = _find_own_member(response)
     status = response if isinstance(response, NodeStatus) else NodeStatus()
@@ -253,7 +256,8 @@ async def await_serving(nodes: DaemonAdmin, node_id: int) -> NodeStatus:
 
 async def _await_status(nodes: DaemonAdmin, node_id: int, predicate: Callable[[NodeStatus], bool]) -> NodeStatus:
     loop = asyncio.get_running_loop()
-    responded_at, pause_s = loop.time(), _FIRST_POLL_S
+    responded_at = loop.time()
+    pause_s = _FIRST_POLL_S
     # There is no deadline here: the caller cancels the wait. The caller also renews the lease, so it notices when the
     # lease is lost.
     while True:
@@ -326,7 +330,8 @@ class ReplicaVerification:
 
     async def _ask_nodes(self, timeout_s: float) -> tuple[ReplicaContentId, ...]:
         loop = asyncio.get_running_loop()
-        deadline, last_progress = loop.time() + timeout_s, dict(self._progress)
+        deadline = loop.time() + timeout_s
+        last_progress = dict(self._progress)
         tasks = {node: asyncio.create_task(self._request_content_id(node)) for node in self._node_ids}
         pending = set(tasks.values())
         try:
@@ -356,7 +361,8 @@ class ReplicaVerification:
         )
 
     async def _request_content_id(self, node_id: int) -> ReplicaContentId:
-        loop, retry_window_s = asyncio.get_running_loop(), self._stall_s / 2
+        loop = asyncio.get_running_loop()
+        retry_window_s = self._stall_s / 2
         deadline = loop.time() + retry_window_s
         while True:
             try:

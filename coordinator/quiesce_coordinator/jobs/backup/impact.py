@@ -35,7 +35,8 @@ class LatencyTimeline:
     def __init__(self) -> None:
         self.points: list[LatencyPoint] = []
         # The number of samples that a point has, and that the last point has.
-        self._samples_per_point, self._last_point_samples = 1, 1
+        self._samples_per_point = 1
+        self._last_point_samples = 1
 
     def add_sample(self, at_ms: int, reads: Latencies, writes: Latencies) -> None:
         """Add a sample."""

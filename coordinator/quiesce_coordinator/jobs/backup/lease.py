@@ -42,7 +42,8 @@ async def release_own_lease(nodes: DaemonAdmin, job: Job, epoch: int = 0) -> Non
                 lease = await fetch_active_lease(nodes)
                 if lease is None or not is_own_lease(lease, job):
                     return
-                epoch, node_id = lease.epoch, lease.node_id
+                epoch = lease.epoch
+                node_id = lease.node_id
             await nodes.release_lease(epoch)
             break
         except QuiesceError as error:
@@ -80,7 +81,8 @@ class BackupLease:
     async def acquire(self) -> None:
         """Acquire the lease on the job's replica. Raises LeaseInUse, ClusterDegraded, or an error of the cluster."""
         job = self._runner.job
-        owner, self.keeps_serving = build_lease_owner(job.id, job.attempts), not job.backup.drained
+        owner = build_lease_owner(job.id, job.attempts)
+        self.keeps_serving = not job.backup.drained
         while not self.epoch:
             self._renewed_s = self._loop.time()
             try:

@@ -293,7 +293,9 @@ def compare_replicas(snapshot: ReplicaContentId, others: Sequence[ReplicaContent
     snapshot is refused. If no other node answered, the snapshot is accepted without verification. A node that is known
     to be faulty has no vote.
     """
-    node_id, content_id, results = snapshot.node_id, snapshot.content_id, [snapshot, *others]
+    node_id = snapshot.node_id
+    content_id = snapshot.content_id
+    results = [snapshot, *others]
     faulty = {result.node_id for result in results if result.damaged or result.mismatched or result.was_diverged}
     differences: dict[int, str] = {}
     disputes = []

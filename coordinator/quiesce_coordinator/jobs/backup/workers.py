@@ -41,7 +41,8 @@ async def upload_pages(
         writer_id=writer_id,
         stall_ms=round(stall_s * 1000),
     )
-    draft, progress = b"", SnapshotProgress()
+    draft = b""
+    progress = SnapshotProgress()
     was_overdue = False
     responses = nodes.take_snapshot(backup.node_id, request, idle_s=stall_s)
     async with contextlib.aclosing(responses):  # type: ignore[type-var]
@@ -64,7 +65,8 @@ async def upload_pages(
     if not draft:
         raise reasons.snapshot_worker_failed(node_id=backup.node_id, detail="it ended without a result")
     manifest = decode_draft(draft)
-    backup.data_bytes, backup.uploaded_bytes = manifest.totals.bytes_raw, manifest.totals.bytes_uploaded
+    backup.data_bytes = manifest.totals.bytes_raw
+    backup.uploaded_bytes = manifest.totals.bytes_uploaded
     backup.reread_reason = manifest.reread_reason
     if backup.reread_reason:
         runner.add_event(

@@ -66,16 +66,19 @@ def prove_snapshot(repository: Repository, snapshot: Manifest, on_progress: Call
         ChangesDoNotFit: the two states differ.
         The errors of `RecoveryPoint`.
     """
-    timeline, position = compute_window(repository).get_timeline(snapshot.timeline_id), get_snapshot_position(snapshot)
+    timeline = compute_window(repository).get_timeline(snapshot.timeline_id)
+    position = get_snapshot_position(snapshot)
     part = next((part for part in reversed(timeline.ranges) if part.span and part.start < position), None)
     if part is None or (part.end < position and any(gap.after >= part.end for gap in timeline.outline.gaps)):
         return ""
     if part.end < position and snapshot.log_position.time_ms > part.end_ms + _MAX_IDLE_MS:
         return ""
-    archive, base = timeline.archive, part.snapshot
+    archive = timeline.archive
+    base = part.snapshot
 
     # If the cluster is idle, its archive has all changes long before it has the position. So an earlier one is tried.
-    until, deadline_s = min(part.end, position), time.monotonic() + ARCHIVE_WAIT_S
+    until = min(part.end, position)
+    deadline_s = time.monotonic() + ARCHIVE_WAIT_S
     with pin_base_snapshot(repository, base, "a drill reads it") as open_at:
         while True:
             try:

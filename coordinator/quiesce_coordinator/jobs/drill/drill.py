@@ -115,7 +115,9 @@ class RunningDrill:
     def __init__(
         self, runner: JobRunner, timeouts: DrillTimeouts, repository: RepositoryHandle, cluster: TemporaryCluster
     ) -> None:
-        self._runner, self._job, self._report = runner, runner.job, runner.job.drill
+        self._runner = runner
+        self._job = runner.job
+        self._report = runner.job.drill
         self._assertions = assertions_from_messages(self._report.assertions)
         self._timeouts = timeouts
         self._repository = repository
@@ -154,7 +156,8 @@ class RunningDrill:
         """
         cluster = self._cluster
         manifest, has_archive = await self._run_step(DrillStep.CHOOSE, self._choose())
-        self._report.content_id, self._report.bytes_raw = manifest.content_id, manifest.totals.bytes_raw
+        self._report.content_id = manifest.content_id
+        self._report.bytes_raw = manifest.totals.bytes_raw
         protection = self._repository.expected_protection.to_message()
         address = self._repository.address_with_profile
         await self._run_step(DrillStep.START, cluster.start(manifest))
@@ -167,7 +170,8 @@ class RunningDrill:
             if not is_error(error, DamagedObject, reasons.database_not_restored, reasons.index_not_restored):
                 raise
             raise SnapshotRejected(error) from error
-        self._report.records, self._report.index_entries = restored.records, restored.index_entries
+        self._report.records = restored.records
+        self._report.index_entries = restored.index_entries
         expected_counts = {database.name: database.records for database in manifest.databases}
         self._reject_on_difference(
             find_count_mismatch(expected_counts, await self._run_step(DrillStep.COUNT, cluster.count()))
@@ -175,7 +179,8 @@ class RunningDrill:
         assertion_error = await self._check_assertions()
         await self._run_step(DrillStep.STOP, cluster.stop())
         check_result = await self._run_step(DrillStep.CHECK, cluster.check(self._report_progress))
-        self._report.links, self._report.dangling_links = check_result.links, check_result.dangling_links
+        self._report.links = check_result.links
+        self._report.dangling_links = check_result.dangling_links
         self._reject_on_difference(find_check_mismatch(manifest.content_id, expected_counts, check_result))
         if assertion_error is not None:
             # The snapshot is a true copy of wrong data. So this drill does not verify it, and does not reject it.
@@ -259,7 +264,8 @@ class RunningDrill:
 
     async def _run_step(self, step: DrillStep, work: Coroutine[Any, Any, Result]) -> Result:
         """Perform one step, and record its duration. Raises JobCancelled or a QuiesceError."""
-        started_s, timeout_s = time.monotonic(), self._timeouts.get_step_timeout_ms(step) / 1000
+        started_s = time.monotonic()
+        timeout_s = self._timeouts.get_step_timeout_ms(step) / 1000
         log.info("restore drill", id=self._job.id, step=step, snapshot=self._job.snapshot_id)
         try:
             return await self._runner.run_step(step, work, timeout_s, cancellable=step not in _UNINTERRUPTIBLE_STEPS)

@@ -74,7 +74,8 @@ class DrillHandler(JobHandler):
             UnknownSnapshot, SeveralClusters: it does not name one snapshot. That must not count as a failed drill.
         """
         repository = self._repositories.get(job.repository)
-        job.id, job.repository = job.id or f"drill-{generate_id()}", repository.location
+        job.id = job.id or f"drill-{generate_id()}"
+        job.repository = repository.location
         if job.snapshot_id == LATEST:
             lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
             job.snapshot_id = (await repository.find_manifest(LATEST, lineage=lineage)).snapshot_id

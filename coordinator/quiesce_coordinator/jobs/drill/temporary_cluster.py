@@ -250,7 +250,8 @@ class TemporaryCluster:
 
     async def _run_while_node_alive(self, work: Coroutine[Any, Any, Result]) -> Result:
         """Return the result of `work`. If the node ends first, raise its error or ChildFailed."""
-        node_end, work_task = self._node_end, asyncio.create_task(work)
+        node_end = self._node_end
+        work_task = asyncio.create_task(work)
         try:
             await asyncio.wait([node_end, work_task], return_when=asyncio.FIRST_COMPLETED)
             if work_task.done() and isinstance(work_task.exception(), Unavailable):

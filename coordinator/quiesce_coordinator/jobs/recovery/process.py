@@ -88,7 +88,8 @@ class RecoveryProcesses:
             # Only the child process reads a file, because it may be hostile.
             self.uploads.find_source(request.upload_id, user)
             return
-        repository, snapshot_id = self._repositories.get(request.repository), request.snapshot_id or LATEST
+        repository = self._repositories.get(request.repository)
+        snapshot_id = request.snapshot_id or LATEST
         if request.HasField("undo"):
             await self._statements.resolve_undo(repository, request)
             return
@@ -139,7 +140,8 @@ class RecoveryProcesses:
             task = RecoveryTask(
                 self._cluster, source, job.SerializeToString(), None if document is None else document.parts
             )
-            directory, deadline_s = resources.enter_context(self._scratch.allocate()), time.monotonic() + RECOVERY_S
+            directory = resources.enter_context(self._scratch.allocate())
+            deadline_s = time.monotonic() + RECOVERY_S
             try:
                 child = await resources.enter_async_context(
                     run_child(RECOVERY, task, silence_s=self.stall_s, directory=directory, user=job.user)

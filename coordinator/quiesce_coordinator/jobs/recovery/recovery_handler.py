@@ -71,7 +71,8 @@ class RecoveryHandler(JobHandler):
 
     async def prepare(self, job: Job) -> None:
         """Choose the snapshot. Raises WrongCluster, and the errors of `RecoveryProcesses.choose_snapshot`."""
-        request, lineage = job.recovery.request, Lineage.from_member_list((await self._client.admin.members()).proto)
+        request = job.recovery.request
+        lineage = Lineage.from_member_list((await self._client.admin.members()).proto)
         if request.expected_cluster_id not in ("", lineage.cluster_id):
             raise WrongCluster(actual=lineage.cluster_id, expected=request.expected_cluster_id)
         await self.processes.choose_snapshot(request, lineage, job.user)
@@ -148,7 +149,8 @@ class RecoveryHandler(JobHandler):
         return Job(state=JOB_STATE_SUCCEEDED, recovery=Recovery(report=report))
 
     async def _run_attempt(self, runner: JobRunner) -> Job:
-        result, recovery = Job(), runner.job.recovery
+        result = Job()
+        recovery = runner.job.recovery
         try:
             events = self.processes.run(runner.job, runner.document.rid, runner.cancellation)
             async with contextlib.aclosing(events):
@@ -204,7 +206,8 @@ def _continue_unfinished_job(recovery: Recovery, jobs: Sequence[Job]) -> None:
             earlier = job.recovery
             # Another rule asks for another result, unless it answers a conflict that has stopped the job.
             if earlier.request.on_conflict in (recovery.request.on_conflict, ON_CONFLICT_UNSPECIFIED, ON_CONFLICT_FAIL):
-                recovery.version_floor, recovery.start_index = earlier.version_floor, earlier.start_index
+                recovery.version_floor = earlier.version_floor
+                recovery.start_index = earlier.start_index
             return
 
 

@@ -284,7 +284,8 @@ class ImportCheck:
     async def run(self) -> RecordConverter:
         """Check all records. Return the converter that converted them, with its counts."""
         converter = RecordConverter(self.plan, remap_links=False)
-        survey, merge = self.plan.survey, self.merge
+        survey = self.plan.survey
+        merge = self.merge
         cluster_indexes = _group_indexes_by_cluster(survey.classes, merge.schema if merge else survey.build_schema())
         finder = DuplicateKeyFinder(cluster_indexes, merge.list_existing_unique_indexes() if merge else frozenset())
         lookups: list[KeyLookup] = []
@@ -349,7 +350,8 @@ class ImportCheck:
                         # The answer was full before it reached this key.
                         retries.append((lookup, key))
                     for holder in holders:
-                        text, record = lookup.plan.format_entry_key(lookup.entry), lookup.record
+                        text = lookup.plan.format_entry_key(lookup.entry)
+                        record = lookup.record
                         conflict = KeyConflict(
                             index, text, str(holder.rid), record.rid, record.offset, in_database=True
                         )

@@ -108,7 +108,8 @@ class _Importer:
 
     async def run(self) -> ImportReport:
         """Run the import, or only its checks."""
-        options, survey = self.options, self._survey
+        options = self.options
+        survey = self._survey
         target = await self._prepare_target_database()
         await self._survey_file()
         survey.target_classes = list(target.classes) if target is not None else []
@@ -189,7 +190,8 @@ class _Importer:
     # --- the load
 
     async def _import_into_new_database(self) -> ImportReport:
-        options, survey = self.options, self._survey
+        options = self.options
+        survey = self._survey
         plan = ImportPlan(survey, options, build_rid_map_for_new_database(survey, options))
         plan.check_section_sizes()
         plan.check_definitions(self._database)
@@ -238,7 +240,8 @@ class _Importer:
         return self._build_report(converter)
 
     async def _load_records(self, database: str, converter: RecordConverter) -> None:
-        plan, total = converter.plan, self._survey.records
+        plan = converter.plan
+        total = self._survey.records
         with self._survey.open_reader(ignore_malformed_record if plan.skips_invalid_records else None) as reader:
             await load_records(
                 self.client,
@@ -250,7 +253,8 @@ class _Importer:
 
     def _convert_records(self, reader: ExportReader, converter: RecordConverter) -> Iterator[RecordTuple]:
         """Yield the records of the file with their new ids, and report the end of each record cluster."""
-        plan, keeps_ids = converter.plan, converter.plan.rid_map.is_identity
+        plan = converter.plan
+        keeps_ids = converter.plan.rid_map.is_identity
         names = {cluster.id: plan.get_cluster_name(cluster) for cluster in self._survey.clusters}
         records = chain.from_iterable(converter.convert(part) for part in reader if isinstance(part, list))
         for cluster_id, cluster_records in groupby(records, attrgetter("cluster")):
@@ -310,7 +314,8 @@ class _Importer:
 
     def _build_report(self, converter: RecordConverter, faults: ImportFaults | None = None) -> ImportReport:
         report = build_import_report(self._database, converter, faults or ImportFaults())
-        report.skipped, report.skipped_listed = self._skipped_count, self._skipped
+        report.skipped = self._skipped_count
+        report.skipped_listed = self._skipped
         return report
 
 

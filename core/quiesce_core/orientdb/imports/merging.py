@@ -105,7 +105,8 @@ class DatabaseMerge:
         copied_names = {definition.name for definition in self._new_classes} - survey.undefined_classes
         self._copied_classes = frozenset(map(to_lower_case, copied_names))
         # The classes and indexes that apply to the records of the file. Its cluster ids mean nothing.
-        classes, indexes = [*target.classes, *self._new_classes], [*target.indexes, *self._new_indexes]
+        classes = [*target.classes, *self._new_classes]
+        indexes = [*target.indexes, *self._new_indexes]
         self.schema = Schema(Database(name=target.name, classes=classes, indexes=indexes))
 
     # --- checks before anything is created
@@ -171,7 +172,8 @@ class DatabaseMerge:
         Raises:
             InvalidDocument: scans and indexes of its class would not find the record, or it violates a constraint.
         """
-        name, rules = record.class_name, self._rules_by_cluster.get(record.cluster)
+        name = record.class_name
+        rules = self._rules_by_cluster.get(record.cluster)
         # A class that only the file has is copied as it is, even if some of its records are in other record clusters.
         if not name or to_lower_case(name) in self._copied_classes:
             return
@@ -250,7 +252,8 @@ class DatabaseMerge:
         definitions = []
 
         def add_cluster(name: str, preferred_id: int = 0) -> str:
-            unique_name, suffix = name, 0
+            unique_name = name
+            suffix = 0
             while to_lower_case(unique_name) in used_names:
                 suffix += 1
                 unique_name = f"{name}_{suffix}"

@@ -220,7 +220,8 @@ class RecordConverter:
     """
 
     def __init__(self, plan: ImportPlan, *, remap_links: bool = True) -> None:
-        survey, options = plan.survey, plan.options
+        survey = plan.survey
+        options = plan.options
         types = collect_property_types(survey.record_classes)
         remaps_links = remap_links and options.migrate_links and not plan.rid_map.is_identity
         map_rid = plan.rid_map.__getitem__ if remaps_links else None

@@ -87,7 +87,10 @@ class ImportReport:
 def build_import_report(database: str, converter: RecordConverter, faults: ImportFaults) -> ImportReport:
     """Return the report of an import or a dry run."""
     plan = converter.plan
-    survey, options, link_checker, dates = plan.survey, plan.options, converter.link_checker, converter.dates
+    survey = plan.survey
+    options = plan.options
+    link_checker = converter.link_checker
+    dates = converter.dates
     notes = [*survey.notes, *_collect_report_notes(converter)]
     notes += [f"{invalid.record} cannot be imported: {invalid.reason}" for invalid in faults.invalid_records[:10]]
     return ImportReport(
@@ -124,7 +127,8 @@ def build_import_report(database: str, converter: RecordConverter, faults: Impor
 
 
 def _collect_report_notes(converter: RecordConverter) -> list[str]:
-    plan, dates = converter.plan, converter.dates
+    plan = converter.plan
+    dates = converter.dates
     options = plan.options
     notes = [*options.without_effect, *describe_inactive_features(plan)]
     if not options.migrate_links and not plan.rid_map.is_identity:

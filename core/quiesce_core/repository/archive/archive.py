@@ -51,7 +51,8 @@ _MAX_WRITER_PAUSE_MS = 600_000
 _MAX_CACHED_HEADERS = 5_000
 # The repositories whose keys this process has locked, each with its own slot at that time.
 _LOCKED_KEY_SLOTS: set[tuple[str, str]] = set()
-_get_position, _get_index_and_number = attrgetter("position"), attrgetter("index", "number")
+_get_position = attrgetter("position")
+_get_index_and_number = attrgetter("index", "number")
 
 
 class ArchiveEnd(msgspec.Struct, frozen=True):
@@ -144,12 +145,16 @@ class Archive:
         self._prepare_append(end)
         if changes:
             self.prepare_keys()
-        messages, first, size = list(map(Change.SerializeToString, changes)), 0, 0
+        messages = list(map(Change.SerializeToString, changes))
+        first = 0
+        size = 0
         for index, change_bytes in enumerate(map(len, messages)):
             if size and size + change_bytes > archive_format.FILE_BYTES and positions[index - 1] < positions[index]:
-                last, last_ms = ChangePosition(*positions[index - 1]), changes[index - 1].time_ms
+                last = ChangePosition(*positions[index - 1])
+                last_ms = changes[index - 1].time_ms
                 end = self._write_file(end, last, last_ms, changes[first:index], messages[first:index])
-                first, size = index, 0
+                first = index
+                size = 0
             size += change_bytes
         return self._write_file(end, until, time_ms, changes[first:], messages[first:])
 
@@ -201,7 +206,8 @@ class Archive:
         if until < end.position:
             raise ValueError(f"the archive cannot go back from {end.position} to {until}")
         until_ms = max(end.time_ms, time_ms, changes[-1].time_ms if changes else 0)
-        written_ms, events = self._clock(), [change for change in changes if change.HasField("event")]
+        written_ms = self._clock()
+        events = [change for change in changes if change.HasField("event")]
         if events:
             messages = [data for change, data in zip(changes, messages, strict=True) if not change.HasField("event")]
             changes = [change for change in changes if not change.HasField("event")]
@@ -244,7 +250,8 @@ class Archive:
 
     def record_end(self, end: ArchiveEnd) -> None:
         """Store the end apart from the files. Otherwise an archive that has lost its last files would look complete."""
-        ends, previous_name = self.open_end_markers(archive_format.get_group(end.number)), self._end_marker
+        ends = self.open_end_markers(archive_format.get_group(end.number))
+        previous_name = self._end_marker
         self._end_marker = ends.add(f"{end.number:012}", end)
         # In a bucket with locks, a deletion frees nothing. The other markers go with their group.
         if previous_name and self.repository.locking is None:
@@ -310,7 +317,8 @@ class Archive:
 
     def read_first_group(self) -> int:
         """Return the group with which the archive begins. Retention has deleted the groups before it, or is at work."""
-        starts, first_group = markers.open_archive_starts(self.repository.objects, self.folder), 0
+        starts = markers.open_archive_starts(self.repository.objects, self.folder)
+        first_group = 0
         for name, _ in starts.list_names():
             # If the marker is damaged, the files that retention has deleted are reported as missing.
             with contextlib.suppress(DamagedObject):
@@ -363,7 +371,8 @@ class Archive:
         Raises:
             DamagedObject: no file can be read.
         """
-        last_number, last_damage = 0, None
+        last_number = 0
+        last_damage = None
         recorded = self.read_recorded_end(self.read_first_group())
         for number in self.iter_numbers_backwards():
             if recorded and recorded.number >= number and not last_damage:
@@ -372,7 +381,8 @@ class Archive:
                 end = ArchiveEnd.from_header(self.read_file(number).header)
             except DamagedObject as damage:
                 if last_damage is None:
-                    last_number, last_damage = number, damage
+                    last_number = number
+                    last_damage = damage
             else:
                 return msgspec.structs.replace(end, number=last_number, digest="") if last_damage else end
         if last_damage:
@@ -539,7 +549,8 @@ class Archive:
             # A reader without a pin, such as a search in the history, does not hold back retention.
             if archive_format.get_group(number) >= self.read_first_group():
                 raise
-        target, detail = f"change file {number}", "retention has just deleted it. Try again"
+        target = f"change file {number}"
+        detail = "retention has just deleted it. Try again"
         raise reasons.changes_not_archived(repository=self.repository.location, target=target, detail=detail)
 
     def check_chain(self, earlier: ChangeFileHeader, later: ChangeFileHeader) -> None:

@@ -192,7 +192,8 @@ def parse_change_file_name(name: str) -> tuple[str, int] | None:
     parts = name.split("/")
     if len(parts) != 4 or not (match := _FILE_NAME.fullmatch(parts[3])):
         return None
-    cluster_id, number = parse_archive_folder(parts[1]), int(match[1])
+    cluster_id = parse_archive_folder(parts[1])
+    number = int(match[1])
     return (cluster_id, number) if cluster_id and name == format_change_file_name(cluster_id, number) else None
 
 
@@ -213,7 +214,8 @@ def count_changes_by_minute(changes: Sequence[Change]) -> dict[int, int]:
 
 def separate_secrets(changes: Sequence[Change], messages: Sequence[bytes]) -> tuple[list[bytes], list[bytes]]:
     """Return the content and the secrets of a change file. `messages` are the encoded `changes`."""
-    content, secrets = list(messages), []
+    content = list(messages)
+    secrets = []
     for index, change in enumerate(changes):
         if change.HasField("account"):
             content[index] = remove_secret(content[index])
@@ -264,7 +266,8 @@ def decode_header(header_type: type[Header], start: bytes, size: int | None = No
         MalformedObject: the header was changed or has an unknown format, or the object has another length.
     """
     end = measure_header(start)
-    text, digest = start[_PREFIX.size : end], _PREFIX.unpack_from(start)[2]
+    text = start[_PREFIX.size : end]
+    digest = _PREFIX.unpack_from(start)[2]
     if compute_digest(text) != digest:
         raise MalformedObject("its header is cut short, or does not fit its digest")
     try:

@@ -101,7 +101,8 @@ class ArchivedStatement:
     @classmethod
     def from_last_change(cls, change: Change, generation: int) -> ArchivedStatement:
         """Return a statement to which `add_earlier_change` adds this change, and then the others."""
-        position, time_ms = ChangePosition.from_message(change.position), change.time_ms
+        position = ChangePosition.from_message(change.position)
+        time_ms = change.time_ms
         return cls(
             change.statement_id,
             change.user,
@@ -116,7 +117,8 @@ class ArchivedStatement:
 
     def add_earlier_change(self, change: Change, generation: int) -> None:
         """Count a change that is before all others."""
-        self.first, self.first_ms = ChangePosition.from_message(change.position), change.time_ms
+        self.first = ChangePosition.from_message(change.position)
+        self.first_ms = change.time_ms
         self.first_generation = generation
         self.undoes = self.undoes or tuple(change.undoes)
         self.writes += 1
@@ -126,7 +128,9 @@ class ArchivedStatement:
             self.classes.update(dict.fromkeys(change.schema.dropped_from_classes, 0))
         for cluster in change.clusters:
             if not cluster.hidden:
-                count, created, deleted = len(cluster.positions), sum(cluster.created), list(cluster.kinds).count(0)
+                count = len(cluster.positions)
+                created = sum(cluster.created)
+                deleted = list(cluster.kinds).count(0)
                 self.created += created
                 self.deleted += deleted
                 self.updated += count - created - deleted

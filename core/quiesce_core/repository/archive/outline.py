@@ -81,16 +81,21 @@ class ArchiveOutline:
     def add_header(self, header: ChangeFileHeader | SummaryHeader) -> None:
         """Extend the outline by a file or a group. If files before it are absent, they become a gap."""
         if isinstance(header, SummaryHeader):
-            numbers, spans, digest = archive_format.list_group_numbers(header.number), header.spans, header.last
+            numbers = archive_format.list_group_numbers(header.number)
+            spans = header.spans
+            digest = header.last
         else:
-            numbers, spans, digest = range(header.number, header.number + 1), [_get_span(header)], header.digest
+            numbers = range(header.number, header.number + 1)
+            spans = [_get_span(header)]
+            digest = header.digest
         if numbers.start != self.numbers.stop or (self.spans and header.previous != self.digest):
             if numbers.start == self.numbers.stop and header.previous:
                 self.unchained_numbers.append(numbers.start)
             self.add_loss(numbers.start, spans[0].after, spans[0].after_ms)
         self.spans[-1:] = join_spans([*self.spans[-1:], *spans])
         self.changes_by_minute.update(header.changes_by_minute)
-        self.numbers, self.digest = range(self.numbers.start, numbers.stop), digest
+        self.numbers = range(self.numbers.start, numbers.stop)
+        self.digest = digest
 
     def add_loss(self, next_number: int, until: ChangePosition, until_ms: int) -> None:
         """Extend the outline by a gap for the files before a number."""
@@ -101,11 +106,13 @@ class ArchiveOutline:
         else:
             reason = f"change file {next_number} does not follow the file before it"
         after, after_ms = (self.spans[-1].until, self.spans[-1].until_ms) if self.spans else (ChangePosition(0), 0)
-        until, until_ms = max(after, until), max(after_ms, until_ms)
+        until = max(after, until)
+        until_ms = max(after_ms, until_ms)
         self.spans.append(
             ArchiveSpan(after=after, after_ms=after_ms or until_ms, until=until, until_ms=until_ms, gap=reason)
         )
-        self.numbers, self.digest = range(self.numbers.start, next_number), ""
+        self.numbers = range(self.numbers.start, next_number)
+        self.digest = ""
 
 
 def _get_span(header: ChangeFileHeader) -> ArchiveSpan:
@@ -170,9 +177,11 @@ def describe_archive(
     damaged = {number for cluster_id, number in files if cluster_id == archive.timeline_id}
     first_group = archive.read_first_group()
     # These come before the listings, so that files which are written meanwhile do not look lost.
-    recorded_end, summaries = archive.read_recorded_end(first_group), read_summary_headers(archive, first_group)
+    recorded_end = archive.read_recorded_end(first_group)
+    summaries = read_summary_headers(archive, first_group)
     first_number = archive_format.list_group_numbers(first_group).start
-    outline, groups = ArchiveOutline(range(first_number, first_number)), archive.list_groups(first_group)
+    outline = ArchiveOutline(range(first_number, first_number))
+    groups = archive.list_groups(first_group)
     next_number = archive_format.list_group_numbers(max(summaries, default=-1)).stop
     memory = _get_memory(archive) if trust_summaries else _ArchiveMemory()
     skipped_groups = memory.select_skipped_groups(groups, summaries) - set(map(archive_format.get_group, damaged))
@@ -314,7 +323,8 @@ def summarize_full_groups(archive: Archive) -> int:
     It may take minutes, because it reads the files of these groups. Several processes may do it at the same time.
     """
     groups = archive.list_groups(archive.read_first_group())[:-1]
-    summarized, count = read_summary_headers(archive), 0
+    summarized = read_summary_headers(archive)
+    count = 0
     for group in groups:
         if group not in summarized:
             with contextlib.suppress(DamagedObject):
@@ -327,7 +337,8 @@ def summarize_full_groups(archive: Archive) -> int:
 
 def build_summary(archive: Archive, group: int) -> bytes:
     """Return the summary of a full group. Raises DamagedObject if one of its files is missing or damaged."""
-    sizes, headers = archive.list_files(group), list[ChangeFileHeader]()
+    sizes = archive.list_files(group)
+    headers = list[ChangeFileHeader]()
     for header in read_file_headers(archive, {n: sizes.get(n, 0) for n in archive_format.list_group_numbers(group)}):
         if isinstance(header, DamagedObject):
             raise header
@@ -354,7 +365,8 @@ def build_summary(archive: Archive, group: int) -> bytes:
 def _summarize_files(archive: Archive, headers: Sequence[ChangeFileHeader]) -> list[SummarizedFile]:
     """Return the files with their changes, without the bodies. Return none if that exceeds MAX_SUMMARY_BYTES."""
     files = {header.number: SummarizedFile(header.number, header.span, []) for header in headers}
-    numbers, total_bytes = [header.number for header in headers if header.changes_by_minute], 0
+    numbers = [header.number for header in headers if header.changes_by_minute]
+    total_bytes = 0
     with contextlib.closing(archive.run_for_files(archive.read_file, numbers)) as change_files:
         for file in change_files:
             for change in archive.decode_changes(file):

@@ -132,7 +132,8 @@ class Timeline:
 
     def _build_range(self, snapshot: Manifest) -> RecoveryRange | None:
         """Return all that a snapshot can restore. None: the archive shows that the snapshot is of another timeline."""
-        position, time_ms = get_snapshot_position(snapshot), snapshot.log_position.time_ms
+        position = get_snapshot_position(snapshot)
+        time_ms = snapshot.log_position.time_ms
         for span in (span for span in self.outline.ranges if span.after <= position <= span.until):
             if not snapshot.checkpoint_log_time_ms:
                 # No checkpoint can prove the timeline. But a snapshot cannot be newer than the changes after it.

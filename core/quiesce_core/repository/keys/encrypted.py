@@ -24,7 +24,8 @@ _MAGIC = b"QEN\x01"
 ID_BYTES = 8
 _SALT_BYTES = 32
 _HEADER_BYTES = len(_MAGIC) + ID_BYTES + _SALT_BYTES
-_CHUNK_BYTES, _TAG_BYTES = 64 << 10, 16
+_CHUNK_BYTES = 64 << 10
+_TAG_BYTES = 16
 _SEALED_CHUNK_BYTES = _CHUNK_BYTES + _TAG_BYTES
 _MAX_CACHED_HEADERS = 10_000
 
@@ -137,7 +138,8 @@ class EncryptedStore:
         if length <= 0:
             return b""
         stored_name = self.to_stored_name(name)
-        first_chunk, end_chunk = offset // _CHUNK_BYTES, -(-(offset + length) // _CHUNK_BYTES)
+        first_chunk = offset // _CHUNK_BYTES
+        end_chunk = -(-(offset + length) // _CHUNK_BYTES)
         start = _HEADER_BYTES + first_chunk * _SEALED_CHUNK_BYTES if first_chunk else 0
         end = _HEADER_BYTES + end_chunk * _SEALED_CHUNK_BYTES
         # One more byte shows whether the last chunk of the object is among these.
@@ -219,13 +221,13 @@ class EncryptedStore:
     def _encrypt(self, name: str, data: bytes) -> bytes:
         newest_key = self.keyring.master_keys[-1]
         salt = blake3(name.encode() + b"\0", key=_derive_subkey(newest_key.key, "salt")).update(data).digest()
-        cipher, chunk_count = (
-            self._build_cipher(name, newest_key.key, salt),
-            max(1, -(-len(data) // _CHUNK_BYTES)),
-        )
+        cipher = self._build_cipher(name, newest_key.key, salt)
+        chunk_count = max(1, -(-len(data) // _CHUNK_BYTES))
         ciphertext = bytearray(_HEADER_BYTES + len(data) + chunk_count * _TAG_BYTES)
         ciphertext[:_HEADER_BYTES] = _MAGIC + newest_key.id + salt
-        plaintext, target, offset = memoryview(data), memoryview(ciphertext), _HEADER_BYTES
+        plaintext = memoryview(data)
+        target = memoryview(ciphertext)
+        offset = _HEADER_BYTES
         for chunk_index in range(chunk_count):
             chunk = plaintext[chunk_index * _CHUNK_BYTES : (chunk_index + 1) * _CHUNK_BYTES]
             end = offset + len(chunk) + _TAG_BYTES

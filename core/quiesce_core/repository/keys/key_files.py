@@ -155,7 +155,9 @@ def iter_corrections(typed_key: str) -> Iterator[tuple[str, str]]:
     if abs(len(typed) - _KEY_LENGTH) > 1:
         return
     for index in range(len(typed) + 1):
-        before, rest, group = typed[:index], typed[index:], f"group {min(index // 4, 7) + 1} after {_PREFIX}"
+        before = typed[:index]
+        rest = typed[index:]
+        group = f"group {min(index // 4, 7) + 1} after {_PREFIX}"
         candidates = [
             *((before + character + rest[1:], f"a wrong character in {group}") for character in _BASE32),
             *((before + character + rest, f"a missing character in {group}") for character in _BASE32),

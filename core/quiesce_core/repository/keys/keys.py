@@ -58,12 +58,15 @@ from quiesce_core.snapshot.containers import (
 )
 
 # The key that nodes and coordinators use, and the key that is kept outside of the cluster.
-CLUSTER_LABEL, RECOVERY_LABEL = "cluster", "recovery"
+CLUSTER_LABEL = "cluster"
+RECOVERY_LABEL = "recovery"
 _FORMAT = 1
 _MASTER_KEY_BYTES = 32
 _MIN_PASSPHRASE = 12
 # The second recommended option of RFC 9106, section 4. It takes about 0.7 s.
-_ITERATIONS, _LANES, PASSPHRASE_MEMORY_KIB = 3, 4, 64 << 10
+_ITERATIONS = 3
+_LANES = 4
+PASSPHRASE_MEMORY_KIB = 64 << 10
 # Each opened object in `keys/` with the digest of the user's key. A passphrase would otherwise cost 0.7 s each time.
 _UNLOCKED_SLOTS: dict[tuple[str, str, bytes], tuple[MasterKey, ...]] = {}
 
@@ -100,7 +103,8 @@ def create_repository(
         RepositoryUnusable: also if there is a repository already, or if the storage cannot lock objects.
         InvalidRequest: a passphrase is too short, or `keys` is empty although a key is configured.
     """
-    location, master_keys = parse_repository_address(address), (generate_master_key(),)
+    location = parse_repository_address(address)
+    master_keys = (generate_master_key(),)
     protection = Protection(uuid.uuid4().hex, bool(keys), lock_days)
     if not keys and needs_encryption(location):
         raise InvalidRequest(

@@ -27,7 +27,8 @@ KIT_SECRECY = (
     "outside of the cluster and its buckets, for example in a password manager and in a safe. Without the kit or "
     "another key, encrypted snapshots are lost."
 )
-_FORMAT_NAME, _VERSION = "quiesce-recovery-kit", 1
+_FORMAT_NAME = "quiesce-recovery-kit"
+_VERSION = 1
 _KIT_MARK = re.compile(rf"^\s*(# Quiesce recovery kit|format\s*=\s*.{_FORMAT_NAME})", re.MULTILINE)
 _GROUP_LENGTH = 4
 # The id and the key. Their Base32 has no padding.
@@ -135,7 +136,8 @@ def is_kit(text: str) -> bool:
 def format_kit(kit: RecoveryKit) -> str:
     """Return the text of a kit."""
     document = msgspec.to_builtins(kit)
-    authority, repositories = document.pop("authority"), document.pop("repositories")
+    authority = document.pop("authority")
+    repositories = document.pop("repositories")
     del document["alarms"]
     lines = [
         "# Quiesce recovery kit. SECRET.",

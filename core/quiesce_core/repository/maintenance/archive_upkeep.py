@@ -115,7 +115,9 @@ def copy_archive(
         ArchiveDiverged: the two archives begin alike, and then differ. So the source was set back.
         RepositoryUnusable: the target has other change files of this cluster, or a repository cannot be used.
     """
-    first_group, source_end, end = source.read_first_group(), source.read_end(), target.read_end()
+    first_group = source.read_first_group()
+    source_end = source.read_end()
+    end = target.read_end()
     if source_end is None:
         return ArchiveCopy(0, None)
     if end is None:
@@ -123,7 +125,8 @@ def copy_archive(
     else:
         _check_same_chain(source, target, source_end, end)
     start = max(archive_format.list_group_numbers(first_group).start, end.number + 1 if end else 0)
-    numbers, copied = range(start, source_end.number + 1), set[int]()
+    numbers = range(start, source_end.number + 1)
+    copied = set[int]()
     if numbers:
         target.prepare_keys()
         # An earlier copy may have died before it locked its last file.
@@ -158,7 +161,8 @@ def _begin_empty_archive(archive: Archive, first_group: int) -> None:
 
 def _check_same_chain(source: Archive, target: Archive, source_end: ArchiveEnd, target_end: ArchiveEnd) -> None:
     """Check that one of two archives continues the other one. `copy_archive` has the errors."""
-    number, location = min(source_end.number, target_end.number), target.repository.location
+    number = min(source_end.number, target_end.number)
+    location = target.repository.location
     # Retention may have deleted that number. But in one chain, fewer files cannot have later changes.
     has_later_changes = source_end.number == number and source_end.position > target_end.position and target_end.digest
     if _has_other_file(source, target, number) or has_later_changes:
@@ -264,7 +268,8 @@ def delete_abandoned_archives(window: RecoveryWindow, cluster_ids: Collection[st
     for timeline in () if window.damaged_manifests else window.list_timelines(*cluster_ids):
         if timeline.id == live_id:
             continue
-        archive, spans = timeline.archive, timeline.outline.spans
+        archive = timeline.archive
+        spans = timeline.outline.spans
         with deleter.defer_failure():
             if not spans:
                 # An earlier deletion may have stopped after its announcement.

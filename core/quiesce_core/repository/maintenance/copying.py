@@ -42,7 +42,8 @@ from quiesce_core.repository.storage.request_pool import RequestPool
 from quiesce_core.snapshot.manifest import Manifest, encode_manifest
 
 # A collection in the target may remove an object that the copy has just found there. Then the object is copied again.
-_ATTEMPTS, _PAUSE_S = 5, 1.0
+_ATTEMPTS = 5
+_PAUSE_S = 1.0
 # The errors of `copy_snapshot` after which other snapshots can still be copied.
 SNAPSHOT_ERRORS = (DamagedObject, reasons.snapshot_exists, reasons.object_not_copied)
 
@@ -113,14 +114,17 @@ def copy_snapshot(
         ObjectNotCopied: a repository refuses to read or write an object. The target does not get the snapshot.
         RepositoryFull, RepositoryUnusable: the target cannot be written.
     """
-    snapshot_id, manifest_damaged, is_published = manifest.snapshot_id, False, False
+    snapshot_id = manifest.snapshot_id
+    manifest_damaged = False
+    is_published = False
     manifest = target.adapt_manifest(manifest)
     try:
         if _is_same_snapshot(existing := target.read_manifest(snapshot_id), manifest):
             if not check_repository(target, Depth.LISTING, [existing]).missing_names:
                 _copy_drills(source, target, snapshot_id)
                 return False
-            manifest, is_published = existing, True
+            manifest = existing
+            is_published = True
     except UnknownSnapshot:
         pass
     except DamagedObject:
@@ -206,7 +210,8 @@ def _copy_objects(
 ) -> None:
     missing_names = check_repository(target, Depth.LISTING, [manifest]).missing_names
     archived_names = target.list_archived_objects()
-    source_link, target_link = get_link(source.location), get_link(target.location)
+    source_link = get_link(source.location)
+    target_link = get_link(target.location)
     max_parallel = max(source_link.max_parallel_uploads, target_link.max_parallel_uploads)
     # A directory gets one object at a time, also if several come from a bucket.
     upload_slots = threading.Semaphore(target_link.max_parallel_uploads)

@@ -192,7 +192,8 @@ def _select_next_objects(
 ) -> dict[str, NeededObject]:
     """Return objects with at least a fraction of all bytes, from the position of the latest check on."""
     _, last_name = max(((marker.value.at_ms, marker.value.last) for marker in cursors.read_all()), default=(0, ""))
-    selected, min_bytes = {}, fraction * sum(entry.size for entry in objects.values())
+    selected = {}
+    min_bytes = fraction * sum(entry.size for entry in objects.values())
     for name in sorted(objects, key=lambda name: (name <= last_name, name)):
         if min_bytes <= 0:
             break

@@ -64,5 +64,6 @@ def _list_change_files(repository: Repository, manifest: Manifest) -> list[str]:
     if until is None:
         return []
     # The writer of the last file may be about to lock it.
-    numbers, last_number = archive.find_files(get_snapshot_position(manifest), until), archive.find_last_number()
+    numbers = archive.find_files(get_snapshot_position(manifest), until)
+    last_number = archive.find_last_number()
     return [archive.format_name(number) for number in numbers if number != last_number]

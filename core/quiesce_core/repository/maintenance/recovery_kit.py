@@ -145,7 +145,8 @@ def update_kit(kit: RecoveryKit, keys: Sequence[str], now_ms: int) -> tuple[Reco
     Returns:
         The new kit, and the errors by the names of the repositories. A repository with an error stays as it was.
     """
-    repositories, errors = [], {}
+    repositories = []
+    errors = {}
     key_file = KeyFile((*KeyFile.from_kit(kit).keys, *keys), kit)
     for repository in kit.repositories:
         try:
@@ -169,7 +170,9 @@ def write_kit(path: Path, kit: RecoveryKit, now_ms: int) -> KitWriteReport:
     Raises:
         FileUnusable: the file exists and is no kit, or it cannot be written.
     """
-    path, kit, previous_file = path.resolve(), msgspec.structs.replace(kit, written_ms=now_ms), None
+    path = path.resolve()
+    kit = msgspec.structs.replace(kit, written_ms=now_ms)
+    previous_file = None
     if path.exists() and _list_irreplaceable_parts(old_kit := read_kit(path)) - _list_irreplaceable_parts(kit):
         previous_file = path.with_name(f"{path.stem}.{old_kit.written_ms}{path.suffix}")
         write_user_file(previous_file, format_kit(old_kit).encode(), secret=True, replace=True)
@@ -209,7 +212,8 @@ def has_replaced_authority(kit: RecoveryKit, manifest: Manifest) -> bool:
 
 def _write_receipt(kit: RecoveryKit, repository: KitRepository, address: str, file: str) -> None:
     """Replace the receipt of this cluster's kit in a repository."""
-    opened_repository, slots = open_repository(address, key=KeyFile.from_kit(kit)), []
+    opened_repository = open_repository(address, key=KeyFile.from_kit(kit))
+    slots = []
     if opened_repository.encrypted:
         objects = opened_repository.encrypted.inner
         stored_slots = read_key_slots(objects)
@@ -241,8 +245,10 @@ def _list_authorities(certificates: bytes) -> list[str]:
 
 def check_receipts(repository: Repository, address: str, trusted_certificates: bytes) -> KitReceipts:
     """Compare the receipts in a repository with its keys, its address and the content of `ca.crt` (empty: no TLS)."""
-    receipts, statuses = _open_receipts(repository), KitReceipts()
-    master_key_id, slots = "", set[str]()
+    receipts = _open_receipts(repository)
+    statuses = KitReceipts()
+    master_key_id = ""
+    slots = set[str]()
     if repository.encrypted:
         master_key_id = repository.encrypted.keyring.master_keys[-1].id.hex()
         slots = set(read_key_slots(repository.encrypted.inner))
@@ -343,7 +349,8 @@ def ensure_cluster_key(kit: RecoveryKit, address: str, now_ms: int) -> str:
     if repository.encrypted is None:
         return ""
     repository.encrypted.refuse_if_read_only()
-    objects, keyring = repository.encrypted.inner, repository.encrypted.keyring
+    objects = repository.encrypted.inner
+    keyring = repository.encrypted.keyring
     if any(keyring.user_key == candidate.cluster_key for candidate in kit.repositories):
         return keyring.user_key
     key = generate_key()

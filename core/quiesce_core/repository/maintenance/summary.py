@@ -64,10 +64,8 @@ def put_drill_record(repository: Repository, record: DrillRecord) -> None:
     Raises:
         RepositoryFull, RepositoryUnusable: the record was not stored.
     """
-    name, data = (
-        storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id),
-        seal_json(record),
-    )
+    name = storage.format_drill_name(record.snapshot_id, _format_timestamp(record.ended_ms), record.drill_id)
+    data = seal_json(record)
     if not repository.objects.put_if_absent(name, data) and repository.objects.get(name) != data:
         raise RepositoryUnusable(
             repository=repository.location, detail=f"{name} already exists with a different content"
@@ -127,7 +125,8 @@ def _format_timestamp(unix_ms: int) -> str:
 def _build_summary(
     manifest: Manifest, verified_ms: int, pin_reason: str, protection: Protection
 ) -> snapshots_pb2.SnapshotSummary:
-    position, totals = manifest.log_position, manifest.totals
+    position = manifest.log_position
+    totals = manifest.totals
     return snapshots_pb2.SnapshotSummary(
         id=manifest.snapshot_id,
         content_id=manifest.content_id,

@@ -115,7 +115,9 @@ class ChangedPages:
 
     def add(self, change: ClusterChange) -> int:
         """Note the records of a change. Return the bytes of memory that they take."""
-        buffered, pack_header, size_bytes = self._buffered, STORED_HEADER.pack, 0
+        buffered = self._buffered
+        pack_header = STORED_HEADER.pack
+        size_bytes = 0
         columns = change.positions[:], change.versions[:], change.kinds[:], change.bodies[:]
         for row, (position, version, kind, body) in enumerate(zip(*columns, strict=True)):
             if (page := buffered.get(position // PAGE_POSITIONS)) is None:

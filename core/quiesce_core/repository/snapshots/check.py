@@ -212,13 +212,15 @@ def _list_needed_objects(
     for name, entry in list_objects_of_snapshots(snapshots).items():
         yield NeededObject(name, entry.size, partial(repository.get_verified, name, entry.digest, entry.size))
     for timeline in timelines:
-        archive, outline = timeline.archive, timeline.outline
+        archive = timeline.archive
+        outline = timeline.outline
         # A missing file needs no read and no note, but a damaged one must be read to withdraw its note.
         lost = [(hole[0], hole[-1]) for hole in outline.lost_numbers]
         runs = subtract_intervals((outline.numbers.start, outline.numbers.stop - 1), lost)
         damaged = (number for hole in outline.lost_numbers for number, _ in archive.list_range(hole))
         for number in chain(damaged, *(range(first, last + 1) for first, last in runs)):
-            size, read = outline.listed_bytes // len(outline.numbers) or 1, partial(_read_change_file, archive, number)
+            size = outline.listed_bytes // len(outline.numbers) or 1
+            read = partial(_read_change_file, archive, number)
             yield NeededObject(archive.format_name(number), size, read, timeline.id)
 
 

@@ -26,7 +26,8 @@ from quiesce_core.snapshot.manifest import SnapshotContent
 from quiesce_core.snapshot.pages import PageTable, SegmentRow, StoredFrame
 
 # Each window is twice as large as the one before, so that a query that ends early has not fetched much.
-FIRST_WINDOW_BYTES, MAX_WINDOW_BYTES = 1 << 20, 16 << 20
+FIRST_WINDOW_BYTES = 1 << 20
+MAX_WINDOW_BYTES = 16 << 20
 # The memory for a frame in a window, besides its bytes.
 _FRAME_BYTES = 1 << 10
 # Unused bytes between two ranges are fetched with them, if that is faster than another request.
@@ -61,12 +62,15 @@ class PackRead:
 def split_into_windows(frames: Iterable[StoredFrame]) -> Iterator[list[StoredFrame]]:
     """Yield successive frames that may be in memory together."""
     window: list[StoredFrame] = []
-    window_bytes, limit_bytes = 0, FIRST_WINDOW_BYTES
+    window_bytes = 0
+    limit_bytes = FIRST_WINDOW_BYTES
     for frame in frames:
         frame_bytes = frame.stored_length + _FRAME_BYTES
         if window and window_bytes + frame_bytes > limit_bytes:
             yield window
-            window, window_bytes, limit_bytes = [], 0, min(2 * limit_bytes, MAX_WINDOW_BYTES)
+            window = []
+            window_bytes = 0
+            limit_bytes = min(2 * limit_bytes, MAX_WINDOW_BYTES)
         window.append(frame)
         window_bytes += frame_bytes
     if window:
@@ -158,7 +162,8 @@ class PackFetcher:
         if row.base is None:
             return Segment(row, full_frame, self.unpack_frame(row, full_frame))
         # The base is checked by itself, so that an error names the right pack.
-        base, delta = self.unpack_frame(row.base, full_frame), next(deltas)
+        base = self.unpack_frame(row.base, full_frame)
+        delta = next(deltas)
         return Segment(row, delta, self.unpack_frame(row, delta, base))
 
     def _plan_whole_packs(self, frames: Iterable[StoredFrame]) -> Iterator[list[PackRead]]:
@@ -171,7 +176,8 @@ class PackFetcher:
         for read in reads:
             if window and window_bytes + read.end > MAX_WINDOW_BYTES:
                 yield window
-                window, window_bytes = [], 0
+                window = []
+                window_bytes = 0
             window.append(read)
             window_bytes += read.end
         yield window

@@ -323,9 +323,11 @@ class RecoveryPoint:
 
     def _store_segment(self, page: tuple[int, int], number: int, raw: bytes) -> SegmentRow:
         """Write a segment to the temporary file, and return its row. Raises ValueError if it is malformed."""
-        records, checksum = 0, b""
+        records = 0
+        checksum = b""
         if page != _DEFINITION:
-            records, checksum = parse_record_count(raw), segment_checksum(page[1], raw)
+            records = parse_record_count(raw)
+            checksum = segment_checksum(page[1], raw)
         extent = self._replay.file.append(compress(raw))
         return SegmentRow(0, *page, number, compute_digest(raw), records, len(raw), _MERGED, *extent, 0, checksum)
 
@@ -483,7 +485,8 @@ class SnapshotDatabase:
 
     def read_key_owners(self, index_id: int) -> Iterator[list[KeyOwner]]:
         """Yield the owner pages of a DICTIONARY index: the keys that the highest record id with them does not own."""
-        first, last = max(index_id << OWNER_PAGE_BITS, 1), ((index_id + 1) << OWNER_PAGE_BITS) - 1
+        first = max(index_id << OWNER_PAGE_BITS, 1)
+        last = ((index_id + 1) << OWNER_PAGE_BITS) - 1
         start = bisect_left(self._snapshot_rows, (DATABASE_PAGE, first), key=_get_page)
         end = bisect_right(self._snapshot_rows, (DATABASE_PAGE, last), key=_get_page)
         return map(self._point.decode_key_owners, self._point.read_segments(self._snapshot_rows[start:end]))

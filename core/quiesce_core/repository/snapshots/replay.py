@@ -185,7 +185,8 @@ class ChangeReplay:
         Its content id is zeros. It lacks the packs, the policies and the repositories, so it fits into any message.
         """
         self._spill()
-        snapshot, databases = self._snapshot, sorted(self.databases.values(), key=lambda database: database.name)
+        snapshot = self._snapshot
+        databases = sorted(self.databases.values(), key=lambda database: database.name)
         unbuilt_indexes = [index for database in databases for index in self._list_unbuilt_indexes(database)]
         summaries = [
             DatabaseSummary(database.name, database.id, sum(records for records, _ in database.tallies.values()), 0, 0)

@@ -309,7 +309,8 @@ def _resolve_idle_time(
 
 def _wait_for_time(timeline: Timeline, time_ms: int, on_wait: Callable[[str], None]) -> None:
     """Wait until an archive has passed a recent time. In the repository, an idle cluster looks like a lost one."""
-    outline, archive = timeline.outline, timeline.archive
+    outline = timeline.outline
+    archive = timeline.archive
     end_ms = outline.spans[-1].until_ms if outline.spans else 0
     if end_ms <= time_ms <= clock_ms() and (wait_s := (end_ms - clock_ms()) / 1000 + MAX_IDLE_S) > 0:
         on_wait(
@@ -419,7 +420,8 @@ def _describe_cut_statements(timeline: Timeline, point: ResolvedTarget, database
 
 def _describe_nearest(timelines: Sequence[Timeline], target: RecoveryTarget) -> str:
     """Return why a target is in no range, and the options that choose the nearest points."""
-    position, time_ms = ChangePosition.from_message(target.position), target.time_ms
+    position = ChangePosition.from_message(target.position)
+    time_ms = target.time_ms
     reason = "no changes are archived. To turn that on, see `--continuous` in `quiesce policies update --help`"
     if any(timeline.outline.spans for timeline in timelines):
         reason = "it is outside the recovery window (see `quiesce status --help`)"

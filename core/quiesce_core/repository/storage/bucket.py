@@ -279,10 +279,12 @@ class BucketStore:
     def _list_archived_in_s3(self, prefix: str) -> set[str]:
         # obstore's listings lack the storage class.
         key_prefix = self._connection.key_prefix
-        archived_names, tiered_names = set[str](), list[str]()
+        archived_names = set[str]()
+        tiered_names = list[str]()
         for page in bucket_listing.iter_s3_pages(self._connection, prefix):
             for entry in page.get("Contents", ()):
-                name, storage_class = entry["Key"].removeprefix(key_prefix), entry.get("StorageClass")
+                name = entry["Key"].removeprefix(key_prefix)
+                storage_class = entry.get("StorageClass")
                 is_old = datetime.now(UTC) - entry["LastModified"] >= MIN_TIERING_ARCHIVE_AGE
                 if storage_class in _ARCHIVE_CLASSES:
                     archived_names.add(name)

@@ -284,7 +284,9 @@ def _get_retry_after_s(error: Exception) -> float:
 
 def _describe_failure(error: Exception, settings: BucketSettings) -> str:
     """Return who failed, and the remedy."""
-    code, text, server = get_error_code(error), str(error), f"the server {settings.server}"
+    code = get_error_code(error)
+    text = str(error)
+    server = f"the server {settings.server}"
     variables = _VARIABLES[settings.provider]
     if settings.provider is not Provider.S3 and (match := _TOKEN_FAILURE.search(text)):
         cause = _get_status(error) or _find_connection_problem(error) or match[1]

@@ -135,7 +135,8 @@ class SettingsCache:
     def get(self) -> BucketSettings:
         """Return the settings. Raises InvalidConfiguration if they were never found."""
         with self._lock:
-            settings, is_due = self._settings, time.monotonic() >= self._reload_at_s
+            settings = self._settings
+            is_due = time.monotonic() >= self._reload_at_s
             if is_due:
                 self._reload_at_s = time.monotonic() + RELOAD_S
         if settings is None:
@@ -179,7 +180,8 @@ class SettingsCache:
         else:
             is_refreshable = isinstance(credentials, botocore.credentials.RefreshableCredentials)
             with self._lock:
-                self._settings, self._refreshable_credentials = settings, credentials if is_refreshable else None
+                self._settings = settings
+                self._refreshable_credentials = credentials if is_refreshable else None
             search.set_result(settings)
 
 
@@ -202,7 +204,8 @@ def _find_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings, An
         server = bucket.endpoint or f"https://{bucket.account}.blob.core.windows.net"
         source, secret, options = _find_azure_credentials()
     else:
-        server, options = bucket.endpoint or "https://storage.googleapis.com", {}
+        server = bucket.endpoint or "https://storage.googleapis.com"
+        options = {}
         source, secret = _find_google_credentials()
     settings = BucketSettings(
         bucket.provider,
@@ -269,7 +272,8 @@ def _find_s3_settings(bucket: Bucket, credentials: Any) -> tuple[BucketSettings,
             detail=f"this process has no credentials: {profile_name} has none, and the metadata service of this "
             f"machine gave none. {remedy} to {session.get_config_variable('credentials_file')}"
         )
-    keys, source = credentials.get_frozen_credentials(), _CREDENTIAL_SOURCES.get(credentials.method, profile_name)
+    keys = credentials.get_frozen_credentials()
+    source = _CREDENTIAL_SOURCES.get(credentials.method, profile_name)
     _check_header_value(keys.access_key, f"the access key from {source}")
     _check_header_value(keys.token or "", f"the session token from {source}")
     if keys.secret_key != keys.secret_key.strip():
@@ -323,7 +327,8 @@ def _build_whitespace_error(name: str) -> InvalidConfiguration:
 
 def _find_proxy(server: str) -> str:
     """Return the proxy for a server by curl's rules, or "" for a direct connection."""
-    proxies, url = urllib.request.getproxies_environment(), urlsplit(server)
+    proxies = urllib.request.getproxies_environment()
+    url = urlsplit(server)
     proxy = proxies.get(url.scheme) or proxies.get("all")
     if not proxy or urllib.request.proxy_bypass_environment(url.netloc, proxies):  # type: ignore[attr-defined]
         return ""

@@ -57,11 +57,9 @@ def parse_format_file(objects: ObjectStore, data: bytes) -> FormatFile:
         document = unseal_json(data)
     except MalformedObject as error:
         raise DamagedObject(object=storage.FORMAT, repository=objects.location, detail=error) from error
-    version, encryption, lock_days = (
-        document.get("version"),
-        document.get("encryption", ""),
-        document.get("lock_days", 0),
-    )
+    version = document.get("version")
+    encryption = document.get("encryption", "")
+    lock_days = document.get("lock_days", 0)
     is_supported = encryption in ("", ENCRYPTION) and type(lock_days) is int and 0 <= lock_days <= MAX_LOCK_DAYS
     if document.get("format") != _FORMAT_NAME or not is_supported or version != (2 if encryption or lock_days else 1):
         detail = (

@@ -122,7 +122,8 @@ _SYNC_CHUNK_BYTES = 256 << 10
 # Without clients, the parts are larger. A client that arrives waits for one of them at most.
 _IDLE_SYNC_CHUNK_BYTES = 4 << 20
 # The pause after a part, relative to the time for the part. The limit keeps slow disks from getting much slower.
-_PAUSE_FACTOR, _MAX_PAUSE_S = 3.0, 0.003
+_PAUSE_FACTOR = 3.0
+_MAX_PAUSE_S = 0.003
 # Errors of link(2) on file systems without hard links.
 _NO_HARD_LINK_ERRNOS = (errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
 # Each part of an object's name. Other files in a repository are not objects.
@@ -143,7 +144,8 @@ _IGNORED_ENTRIES = frozenset(("lost+found",))
 PROBE_BYTES = 1 << 20
 # Deletions write notes first, so a file holds back space for them: enough to list about 15,000 unused objects.
 BALLAST_FILE = ".ballast"
-_BALLAST_BYTES, _BALLAST_DISK_SHARE = 4 << 20, 1 / 16
+_BALLAST_BYTES = 4 << 20
+_BALLAST_DISK_SHARE = 1 / 16
 # What a note needs besides its bytes: whole blocks, and new folders.
 _NOTE_OVERHEAD_BYTES = 16 << 10
 FILE_TIME_RESOLUTION_S = 2.0
@@ -451,7 +453,8 @@ def read_range(descriptor: int, offset: int, length: int) -> bytes:
     chunks = []
     while length and (chunk := os.pread(descriptor, length, offset)):
         chunks.append(chunk)
-        offset, length = offset + len(chunk), length - len(chunk)
+        offset = offset + len(chunk)
+        length = length - len(chunk)
     return chunks[0] if len(chunks) == 1 else b"".join(chunks)
 
 

@@ -93,7 +93,8 @@ class BucketVersions:
         for page in self._iter_version_pages(key_prefix + folder):
             # Of two versions with the same time, the first one in the list is newer.
             for version in (*page.get("Versions", ()), *page.get("DeleteMarkers", ())):
-                name, modified = version["Key"].removeprefix(key_prefix), version["LastModified"]
+                name = version["Key"].removeprefix(key_prefix)
+                modified = version["LastModified"]
                 is_in_folder = name == folder or name.startswith(f"{folder}/")
                 if (
                     not is_in_folder

@@ -10,7 +10,8 @@ from pathlib import Path
 from quiesce import Client, QuiesceError
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 
-ADDRESS, INITIAL_ADDRESSES = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["QUIESCE_CLUSTER"].split(",")
+ADDRESS = os.environ["QUIESCE_NODE_ADVERTISE"]
+INITIAL_ADDRESSES = os.environ["QUIESCE_CLUSTER"].split(",")
 
 
 def check_salvage_needed(client: Client) -> None:

@@ -17,7 +17,8 @@ from quiesce_core.base.durable_files import sync_directory
 from quiesce_core.server.daemon_certificate import get_daemon_credentials
 from quiesce_node.data_directory import DataDirectory
 
-ADDRESS, INITIAL_ADDRESSES = os.environ["QUIESCE_NODE_ADVERTISE"], os.environ["QUIESCE_CLUSTER"]
+ADDRESS = os.environ["QUIESCE_NODE_ADVERTISE"]
+INITIAL_ADDRESSES = os.environ["QUIESCE_CLUSTER"]
 VOLUME = Path()
 # request_salvage.py writes it. It expires, because a forgotten request must not split the cluster at a later restart.
 SALVAGE_REQUEST = VOLUME / "salvage.signal"
@@ -47,7 +48,8 @@ def consume_salvage_request() -> bool:
 
 def salvage_node(node_id: str) -> None:
     """Create a new cluster in `salvaged-ID`. Only if that succeeds, move the directory of the old node away."""
-    source, target = VOLUME / f"node-{node_id}", VOLUME / f"salvaged-{node_id}"
+    source = VOLUME / f"node-{node_id}"
+    target = VOLUME / f"salvaged-{node_id}"
     shutil.rmtree(target, ignore_errors=True)
     # The standard output says how to start the node by hand, which does not apply here.
     command = ["quiesce", "nodes", "salvage", str(source), "--data", str(target), "--yes"]

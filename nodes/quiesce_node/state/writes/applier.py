@@ -97,7 +97,8 @@ def _try_native_creates(
     """
     write_set = draft.write_set
     schema = draft.schema
-    operations, database_id = request.operations, schema.id
+    operations = request.operations
+    database_id = schema.id
     class_name = operations[0].create.class_name if operations else ""
     definition = schema.find_class(class_name)
     if definition is None or definition.name != class_name:
@@ -204,7 +205,10 @@ class _WriteApplier:
 
     def put_record(self, put: Put) -> None:
         """Put a record back under its old id. If it is absent, its version rises above all that it ever had."""
-        schema, write_set, cluster, position = self.schema, self.write_set, put.cluster, put.position
+        schema = self.schema
+        write_set = self.write_set
+        cluster = put.cluster
+        position = put.position
         if put.expected_version:
             update = Update(
                 cluster=cluster, position=position, body=put.body, expected_version=put.expected_version, unsafe=True
@@ -226,7 +230,8 @@ class _WriteApplier:
 
     def merge_vertex(self, put: Put) -> None:
         """Change some links of a vertex, and optionally its other fields, whatever edges it has gained or lost."""
-        cluster, position = put.cluster, put.position
+        cluster = put.cluster
+        position = put.position
         rid = format_rid(cluster, position)
         _, version, kind, old_body = self.draft.read_existing_record(cluster, position, None)
         plan = self.draft.get_cluster_plan(cluster)
@@ -272,7 +277,9 @@ class _WriteApplier:
 
     def bulk_load_records(self, bulk_load: Fill) -> None:
         """Store records of an import with their positions and versions. Some of them may be in the store already."""
-        schema, write_set, cluster = self.schema, self.write_set, bulk_load.cluster
+        schema = self.schema
+        write_set = self.write_set
+        cluster = bulk_load.cluster
         self.budget.pay_for_fill(len(bulk_load.bodies))
         plan = self.draft.get_cluster_plan(cluster)
         if not schema.is_cluster_importing(cluster):
@@ -296,7 +303,8 @@ class _WriteApplier:
 
     def _index_new_records(self, plan: ClassPlan, cluster: int, records: Sequence[tuple[int, bytes]]) -> None:
         """Index the records of a database that is being imported. It has no constraints yet."""
-        read, location = plan.read_fields, f"a new record in class `{plan.name}`"
+        read = plan.read_fields
+        location = f"a new record in class `{plan.name}`"
         if read is None:
             return
         rows = [(ENTRY_RID.pack(cluster, position), self.budget.read_values(read, body)) for position, body in records]
@@ -349,7 +357,8 @@ class _WriteApplier:
         return key, version, kind, body
 
     def update_record(self, update: Update, *, stored_before: bool = False, min_version: int = 0) -> None:
-        cluster, position = update.cluster, update.position
+        cluster = update.cluster
+        position = update.position
         key, version, kind, old_body = self._read_expected_record(update)
         body = self._resolve_links(update.body, kind)
         if kind == _DOCUMENT:
@@ -377,7 +386,8 @@ class _WriteApplier:
         self.response.written.add(cluster=cluster, position=position, version=new_version, kind=kind)
 
     def delete_record(self, delete: Delete) -> None:
-        cluster, position = delete.cluster, delete.position
+        cluster = delete.cluster
+        position = delete.position
         key, version, kind, old_body = self._read_expected_record(delete)
         plan = self.draft.get_cluster_plan(cluster)
         if kind == _DOCUMENT and plan is not None and plan.indexes and plan.read_fields is not None:
@@ -494,7 +504,9 @@ def parse_bulk_load(database_id: int, bulk_load: Fill) -> tuple[list[int], list[
         InvalidRequest: the fill is inconsistent, or a position or version is too large.
         InvalidDocument: a body is not a document.
     """
-    positions, versions, bodies = list(bulk_load.positions), list(bulk_load.versions), list(bulk_load.bodies)
+    positions = list(bulk_load.positions)
+    versions = list(bulk_load.versions)
+    bodies = list(bulk_load.bodies)
     if bulk_load.kind not in (_DOCUMENT, _BLOB):
         raise InvalidRequest(detail="a record is either a document or a blob")
     if not positions or not len(positions) == len(versions) == len(bodies):

@@ -36,7 +36,9 @@ TEMPLATE = EXAMPLES / "orient-3.2-template.json"
 async def test_export_prints_lines_of_orientdb_manual(tmp_path: Path) -> None:
     """An export prints the lines of the page `Export and Import` in the same order, and nothing in between."""
     err = io.StringIO()
-    output, cluster, path = Output(out=io.StringIO(), err=err), InProcessCluster(), TEMPLATE
+    output = Output(out=io.StringIO(), err=err)
+    cluster = InProcessCluster()
+    path = TEMPLATE
     with ExitStack() as stack:
         await import_database(cluster.async_client, path, "shop", progress=ImportProgressPrinter(output, stack, path))
     said = strip_progress_lines(err)

@@ -43,7 +43,8 @@ class FakeChild:
     """A process that ends when a test says so, or at SIGKILL."""
 
     def __init__(self, name: str, events: list[str]) -> None:
-        self.name, self.events = name, events
+        self.name = name
+        self.events = events
         self.exit_code: asyncio.Future[int] = asyncio.Future()
 
     def record_event(self, event: str) -> None:
@@ -295,7 +296,8 @@ def test_new_administrator_gets_a_free_name_and_a_password_that_bundles_redact(
         monkeypatch.setattr(up, name, Mock())
     monkeypatch.setattr(os, "umask", Mock())
     assert run(["up", "--data", str(tmp_path / "data")]) == 0
-    password, output = client.users.create.call_args.kwargs["password"], capsys.readouterr().out
+    password = client.users.create.call_args.kwargs["password"]
+    output = capsys.readouterr().out
     assert client.users.create.call_args.args == client.users.create_token.call_args.args == (admin_name,)
     assert password in output
     assert password not in redact_secrets(output)

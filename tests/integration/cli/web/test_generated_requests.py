@@ -16,7 +16,8 @@ from tests.support.tools.asgi import LOGGED_IN, send_request
 
 
 async def test_no_request_causes_a_traceback(client: AsyncClient, caplog: pytest.LogCaptureFixture) -> None:
-    server, loop = WebServer(client, "", "localhost:2480"), asyncio.get_running_loop()
+    server = WebServer(client, "", "localhost:2480")
+    loop = asyncio.get_running_loop()
     failures: dict[str, str] = {}
 
     # The scripted servers have no exports and no imports.

@@ -69,7 +69,8 @@ async def test_a_call_without_a_token_never_has_the_rights_of_this_process(
 
 
 async def test_query_times_out_and_holds_its_slot_until_its_thread_stops(monkeypatch: pytest.MonkeyPatch) -> None:
-    has_begun, may_end = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    may_end = threading.Event()
 
     def wait(*_: object) -> Generator[SqlRow]:
         has_begun.set()

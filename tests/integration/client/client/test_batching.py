@@ -99,7 +99,8 @@ async def test_batch_with_missing_responses_is_retried_at_once(cluster: Scripted
 
 
 async def test_unbatched_request_is_cancelled_with_its_caller(cluster: ScriptedServers) -> None:
-    reached, ended = asyncio.Event(), asyncio.Event()
+    reached = asyncio.Event()
+    ended = asyncio.Event()
 
     async def wait() -> None:
         reached.set()

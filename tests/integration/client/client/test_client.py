@@ -332,7 +332,8 @@ async def test_stalled_scan_times_out(cluster: ScriptedServers) -> None:
 
 
 async def test_closing_scan_cancels_its_call(cluster: ScriptedServers, client: AsyncClient) -> None:
-    waiting, cancelled = asyncio.Event(), asyncio.Event()
+    waiting = asyncio.Event()
+    cancelled = asyncio.Event()
 
     async def wait_for_cancellation() -> None:
         waiting.set()
@@ -493,7 +494,8 @@ async def test_not_applied_is_certain_and_all_else_is_unknown(monkeypatch: pytes
     monkeypatch.setattr(calls_module, "MIN_PROBE_INTERVAL_S", 0.01)
     monkeypatch.setattr(writes, "SETTLE_TIME_FRACTION", 0.5)
     # Most of the time is timeouts, so all seeds run at once.
-    clusters, outcomes = [ScriptedServers() for _ in range(6)], set[str]()
+    clusters = [ScriptedServers() for _ in range(6)]
+    outcomes = set[str]()
     try:
         await asyncio.gather(*(cluster.start() for cluster in clusters))
         async with asyncio.TaskGroup() as group:
@@ -506,7 +508,8 @@ async def test_not_applied_is_certain_and_all_else_is_unknown(monkeypatch: pytes
 
 async def write_with_faults(cluster: ScriptedServers, seed: int, outcomes: set[str]) -> None:
     """Write while answers are lost, and check that each outcome is what the client says."""
-    rng, leader = Random(seed), cluster.nodes[0]
+    rng = Random(seed)
+    leader = cluster.nodes[0]
 
     async def refuse_attempt() -> None:
         # `calls` keeps only the attempts that may have an effect.
@@ -565,7 +568,8 @@ class Stream:
 
 
 def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    wait, pressed = Future.result, False
+    wait = Future.result
+    pressed = False
 
     def interrupted(future: Future[Any], timeout: float | None = None) -> Any:
         nonlocal pressed
@@ -576,7 +580,8 @@ def test_ctrl_c_in_a_stream_closes_it(monkeypatch: pytest.MonkeyPatch) -> None:
             raise KeyboardInterrupt from None
 
     monkeypatch.setattr(Future, "result", interrupted)
-    loop, stream = LoopThread(), Stream()
+    loop = LoopThread()
+    stream = Stream()
     with pytest.raises(KeyboardInterrupt):
         list(loop.iterate(stream.numbers()))
     assert stream.closed
@@ -613,7 +618,8 @@ class _Coordinator(jobs_pb2_grpc.JobsServicer, policies_pb2_grpc.PoliciesService
 @pytest.fixture
 async def coordinators() -> AsyncIterator[tuple[str, list[_Coordinator]]]:
     found = [_Coordinator(silent=True), _Coordinator(silent=False)]
-    servers, ports = [RpcServer("127.0.0.1:0") for _ in found], []
+    servers = [RpcServer("127.0.0.1:0") for _ in found]
+    ports = []
     for one, server in zip(found, servers, strict=True):
         jobs_pb2_grpc.add_JobsServicer_to_server(one, server.grpc)
         policies_pb2_grpc.add_PoliciesServicer_to_server(one, server.grpc)
@@ -738,7 +744,8 @@ async def get_loop() -> asyncio.AbstractEventLoop:
 
 
 def test_a_closed_client_drops_the_late_result_of_a_cancelled_call() -> None:
-    thread, results = LoopThread(), list[str]()
+    thread = LoopThread()
+    results = list[str]()
     loop = thread.run(get_loop())
     thread.close()
     loop.call_soon_threadsafe(results.append, "late")

@@ -64,7 +64,9 @@ async def test_upload_is_complete_after_a_standby_has_refused_it(tmp_path: Path)
             while (request := await context.read()) is not grpc.aio.EOF:
                 received.extend(request.data)
 
-    received, path, server = bytearray(), tmp_path / "file", RpcServer("127.0.0.1:0")
+    received = bytearray()
+    path = tmp_path / "file"
+    server = RpcServer("127.0.0.1:0")
     path.write_bytes(b"the content")
     recoveries_pb2_grpc.add_RecoveriesServicer_to_server(StandbyThenLeader(), server.grpc)  # type: ignore[abstract]
     address = f"127.0.0.1:{await server.start([])}"

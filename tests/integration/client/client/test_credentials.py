@@ -68,7 +68,8 @@ class TlsCluster(node_pb2_grpc.NodeServicer, jobs_pb2_grpc.JobsServicer):
 
 @pytest.fixture
 async def clusters(tmp_path: Path) -> AsyncIterator[list[TlsCluster]]:
-    started, servers = [], []
+    started = []
+    servers = []
     for name in ("east", "west"):
         cluster, directory = TlsCluster(name, create_authority(tmp_path / name)), tmp_path / name / "node"  # type: ignore[abstract]
         issue_certificate(tmp_path / name, "node", directory, days=1)
@@ -139,7 +140,8 @@ def test_context_is_found_by_any_spelling_of_its_address(
 def test_default_token_is_not_used_with_another_authority(
     source: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ca, other_ca = create_authority(tmp_path / "east"), create_authority(tmp_path / "west")
+    ca = create_authority(tmp_path / "east")
+    other_ca = create_authority(tmp_path / "west")
     if source == "context":
         write_contexts(Contexts(contexts={"east": ClusterContext("db:1", "db:2", "", str(ca), "secret")}))
     else:
@@ -176,7 +178,8 @@ def test_wrong_argument_is_named_but_not_shown(credentials: dict[str, Any]) -> N
 
 async def test_a_secret_in_a_request_needs_tls() -> None:
     async with AsyncClient("127.0.0.1:1", timeout=0.1) as client:
-        users, password = client.users, "secret"
+        users = client.users
+        password = "secret"
         for call in (
             users.log_in("ada", password),
             users.create("ada", password=password),

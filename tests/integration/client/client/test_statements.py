@@ -144,7 +144,8 @@ async def test_script_does_not_continue_in_a_replaced_database(cluster: Scripted
 
 
 async def test_cancelled_statement_that_only_computes_frees_its_thread() -> None:
-    started, test_ended = threading.Event(), threading.Event()
+    started = threading.Event()
+    test_ended = threading.Event()
 
     def compute_endlessly() -> None:
         started.set()

@@ -33,7 +33,9 @@ def test_the_limit_is_that_of_the_request_or_the_default_of_grpc_clients(allowed
 
 @pytest.mark.parametrize("limit", [3_100, 5_000, 10_000, 100_000])
 def test_pages_contain_each_item_once_and_fit(limit: int) -> None:
-    request, found, pages = ListDatabasesRequest(max_response_bytes=limit), [], 0
+    request = ListDatabasesRequest(max_response_bytes=limit)
+    found = []
+    pages = 0
     while True:
         answer = list_page(request)
         assert answer.ByteSize() <= limit
@@ -103,7 +105,8 @@ async def test_overload_status_has_retry_info(retry_ms: int) -> None:
     assert failed.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
     status = rpc_status.from_call(cast("grpc.Call", failed))
     assert status is not None
-    info, retry = error_details_pb2.ErrorInfo(), error_details_pb2.RetryInfo()
+    info = error_details_pb2.ErrorInfo()
+    retry = error_details_pb2.RetryInfo()
     assert status.details[0].Unpack(info)
     assert status.details[1].Unpack(retry)
     assert info.metadata["retry_ms"] == str(retry_ms)
@@ -123,9 +126,11 @@ async def test_error_with_any_field_values_reaches_client(name: str) -> None:
 
 @pytest.mark.parametrize("error", [NoLeader(), UnknownClass(database="d", class_name="c")])
 async def test_unknown_error_keeps_retryable_flag(error: QuiesceError) -> None:
-    failed, reason = await call_failing_server(error), error.reason
+    failed = await call_failing_server(error)
+    reason = error.reason
     # A newer server sends a reason that this client does not know.
-    newer_reason, key = reason[::-1], "grpc-status-details-bin"
+    newer_reason = reason[::-1]
+    key = "grpc-status-details-bin"
     status = failed.trailing_metadata()[key].replace(reason.encode(), newer_reason.encode())
     found = from_rpc_error(
         AioRpcError(failed.code(), Metadata(), Metadata((key, status)), failed.details()), addresses="n:1"

@@ -99,7 +99,8 @@ def database(tmp_path: Path) -> SqlDatabase:
 def test_generated_statements_give_equal_rows_with_and_without_indexes(
     database: SqlDatabase, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    generator, random = load_generated_records(database, seed), Random(seed)
+    generator = load_generated_records(database, seed)
+    random = Random(seed)
     monkeypatch.setattr(client_statements, "INDEX_RANGES", 2)
     monkeypatch.setattr(client_statements, "INDEX_PAGE_ENTRIES", 5)
     monkeypatch.setattr(index_reads, "FIRST_PAGE_ENTRIES", 4)
@@ -124,7 +125,8 @@ def test_generated_statements_give_equal_rows_with_and_without_indexes(
         database.uses_indexes = True
         with closing(StagedTransaction(database)) as indexed:
             for k in range(40, 40 + QUERY_COUNT // 16):
-                condition, assignments = generator.index_condition(), generator.assignments()
+                condition = generator.index_condition()
+                assignments = generator.assignments()
                 text = random.choice(
                     (
                         f"CREATE VERTEX T SET k = {k}, {assignments}",

@@ -28,7 +28,9 @@ from tests.support.cluster.database import NAME, SqlDatabase
 from tests.support.errors import raises_error
 from tests.support.large_records import create_graph, list_changes, list_queries
 
-COUNT, RECORD_BYTES, SCALE = 100, 20_000, 100
+COUNT = 100
+RECORD_BYTES = 20_000
+SCALE = 100
 
 
 @pytest.fixture

@@ -34,7 +34,8 @@ from tests.support.cluster.database import SqlDatabase, run_before_next_write
 from tests.support.errors import raises_error
 from tests.support.sampling import sample
 
-ADA, BOB = "(select from Account where name = 'Ada')", "(select from Account where name = 'Bob')"
+ADA = "(select from Account where name = 'Ada')"
+BOB = "(select from Account where name = 'Bob')"
 TRANSFER = f"""
 begin
 let source = select from Account where name = 'Ada'
@@ -47,7 +48,8 @@ let edge = create edge Transfer from $source to {BOB} set amount = 10
 def fail_reads_by_id(database: SqlDatabase, count: int) -> None:
     """Lose the answers to the next reads by id, which ends their views."""
     listener = database.cluster.listeners[1]
-    observe, failures = listener.on_response, [NoAnswer(addresses="node", seconds=1, detail="killed")] * count
+    observe = listener.on_response
+    failures = [NoAnswer(addresses="node", seconds=1, detail="killed")] * count
 
     def lose_answer(response: object) -> None:
         if isinstance(response, GetResponse) and failures:
@@ -134,7 +136,8 @@ def test_statements_have_the_same_effect_inside_a_transaction(seed: int, monkeyp
     monkeypatch.setattr(changes, "BATCH_RECORDS", 4)
     monkeypatch.setattr(changes, "MAX_DETACHED_EDGES", 2)
     random = Random(seed)
-    inside, outside = ScriptSession(create_bank()), ScriptSession(create_bank())
+    inside = ScriptSession(create_bank())
+    outside = ScriptSession(create_bank())
     queries = (
         "select name, balance, out().name as payees, in().name as payers from Account order by name",
         "select name from Account where balance in [1, 2, 100]",

@@ -23,7 +23,8 @@ from tests.support.cluster.backups import BackupCluster
 from tests.support.coordinator.parts import LeadingJobs, new_repository
 
 VIRTUAL_TIME = True
-QUICK, SLOW = 1_000, 200_000
+QUICK = 1_000
+SLOW = 200_000
 
 
 @pytest.fixture(autouse=True)
@@ -36,7 +37,8 @@ class LoadedCluster(BackupCluster):
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory)
-        self.write_us, self.writes = 1_000, 0
+        self.write_us = 1_000
+        self.writes = 0
         self.rates: dict[int, list[int]] = {node: [] for node in self.members}
         self.hooks["get_client_latency_answer"] = self._report_load
         for method in ("take_snapshot", "compute_content_id"):
@@ -49,7 +51,8 @@ class LoadedCluster(BackupCluster):
 
 @pytest.fixture
 async def jobs(tmp_path: Path) -> AsyncIterator[tuple[LoadedCluster, LeadingJobs, str]]:
-    cluster, repository = LoadedCluster(tmp_path), new_repository(tmp_path)
+    cluster = LoadedCluster(tmp_path)
+    repository = new_repository(tmp_path)
     leading = LeadingJobs(cluster)
     leading.start()
     await leading.jobs.ready.wait()
@@ -61,7 +64,8 @@ async def test_latency_is_reported_and_all_nodes_get_the_rate_limit(
     jobs: tuple[LoadedCluster, LeadingJobs, str],
 ) -> None:
     cluster, leading, repository = jobs
-    cluster.writes, cluster.write_us = 500, SLOW
+    cluster.writes = 500
+    cluster.write_us = SLOW
     cluster.worker_may_end.clear()
     running = await leading.start_backup(CreateBackupRequest(rate_limit=77_000), repository)
     await async_until(lambda: running.job.backup.clients.HasField("during"))
@@ -81,8 +85,10 @@ async def test_latency_is_reported_and_all_nodes_get_the_rate_limit(
 
 
 async def test_takeover_keeps_baseline(tmp_path: Path) -> None:
-    cluster, repository = LoadedCluster(tmp_path), new_repository(tmp_path)
-    cluster.writes, cluster.write_us = 500, SLOW
+    cluster = LoadedCluster(tmp_path)
+    repository = new_repository(tmp_path)
+    cluster.writes = 500
+    cluster.write_us = SLOW
     cluster.worker_may_end.clear()
     one = LeadingJobs(cluster)
     one.start()
@@ -120,7 +126,8 @@ async def test_measurement_errors_never_fail_backup(tmp_path: Path, error: Excep
 
     cluster = LoadedCluster(tmp_path)
     cluster.hooks["get_client_latency"] = fails
-    cluster.writes, cluster.write_us = 500, QUICK
+    cluster.writes = 500
+    cluster.write_us = QUICK
     cluster.worker_may_end.clear()
     leading = LeadingJobs(cluster)
     leading.start()
@@ -172,7 +179,8 @@ async def test_poll_sums_latencies_of_the_nodes_that_answer() -> None:
 
 
 async def test_tracker_sums_samples_and_skips_polls_without_an_answer() -> None:
-    nodes, reports = FakeLatencyNodes({1: QUICK}), asyncio.Queue[ClientImpact]()
+    nodes = FakeLatencyNodes({1: QUICK})
+    reports = asyncio.Queue[ClientImpact]()
     tracker = ImpactTracker(LatencyMonitor(nodes, (1,)), None)
     async with tracker.measure(reports.put_nowait):
         await reports.get()

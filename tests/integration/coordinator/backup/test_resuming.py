@@ -70,7 +70,8 @@ HOLD = {
 async def test_another_coordinator_resumes_from_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster = BackupCluster(tmp_path)
+    repository = new_repository(tmp_path)
 
     owner, name = HOLD[step]
     with monkeypatch.context() as held:
@@ -96,7 +97,8 @@ async def test_another_coordinator_resumes_from_any_step(
 
 
 async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster = BackupCluster(tmp_path)
+    repository = new_repository(tmp_path)
     late: list[tuple[object, ...]] = []
 
     async def never(_: RepositoryHandle, *arguments: object) -> None:
@@ -119,7 +121,8 @@ async def test_a_publication_that_comes_late_is_refused(tmp_path: Path, monkeypa
 
 
 async def test_job_restarts_after_lease_expired(tmp_path: Path) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster = BackupCluster(tmp_path)
+    repository = new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
@@ -133,7 +136,8 @@ async def test_job_restarts_after_lease_expired(tmp_path: Path) -> None:
 
 
 async def test_a_job_that_another_coordinator_took_for_a_moment_is_resumed(tmp_path: Path) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster = BackupCluster(tmp_path)
+    repository = new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     # The other one wrote to the document and then lost the lead again.
@@ -165,7 +169,8 @@ async def test_backup_survives_twenty_takeovers(tmp_path: Path, takeovers: int, 
 async def test_publication_is_reported_unknown_if_repository_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster = BackupCluster(tmp_path)
+    repository = new_repository(tmp_path)
 
     async def never(*_: object, **__: object) -> None:
         await asyncio.Event().wait()
@@ -187,7 +192,8 @@ async def test_publication_is_reported_unknown_if_repository_is_gone(
 async def test_late_write_of_previous_coordinator_leaves_no_orphaned_job(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, repository = BackupCluster(tmp_path), new_repository(tmp_path)
+    cluster = BackupCluster(tmp_path)
+    repository = new_repository(tmp_path)
     cluster.worker_may_end.clear()
     one, running = await start_job(cluster, repository, "snapshot")
     await one.die()
@@ -328,7 +334,8 @@ async def test_a_draft_of_another_epoch_is_not_published(tmp_path: Path) -> None
 
 
 async def test_hanging_repositories_do_not_take_all_threads() -> None:
-    threads, hang = BackgroundThreads(limit=3), asyncio.Event()
+    threads = BackgroundThreads(limit=3)
+    hang = asyncio.Event()
     release = ThreadGate()
     waiting = [asyncio.create_task(threads.run("r", release.wait)) for _ in range(2)]
     await async_until(lambda: threads.slots.used == 2)
@@ -340,7 +347,8 @@ async def test_hanging_repositories_do_not_take_all_threads() -> None:
 
 
 async def test_slow_calls_of_clients_do_not_stop_a_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    repository, release = new_repository(tmp_path), ThreadGate()
+    repository = new_repository(tmp_path)
+    release = ThreadGate()
     snapshots = AnyRepositories()
 
     waiting: list[object] = []

@@ -398,7 +398,8 @@ async def test_a_replica_serves_while_others_are_verified_and_the_snapshot_is_pu
     running: tuple[Coordinator, AsyncBackups], cluster: BackupCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     _, client = running
-    is_publishing, may_publish = asyncio.Event(), asyncio.Event()
+    is_publishing = asyncio.Event()
+    may_publish = asyncio.Event()
     publish = RepositoryHandle.publish_draft
 
     async def hang(*arguments: Any) -> None:
@@ -481,7 +482,8 @@ async def test_a_node_that_cannot_write_to_the_repository_is_named_and_not_drain
         if node_id in without_access:
             raise reasons.node_cannot_write(node_id=node_id, repository=repository, detail="not mounted")
 
-    without_access, cluster.hooks["check_repository"] = {2}, check_mount
+    without_access = {2}
+    cluster.hooks["check_repository"] = check_mount
     job = await back_up(client)
     assert (job.state, cluster.drained) == (jobs_pb2.JOB_STATE_SUCCEEDED, [3])
     assert "Node 2 cannot write to the repository" in format_job(job)
@@ -502,7 +504,8 @@ async def test_a_node_that_cannot_reach_the_repository_is_avoided_but_not_blamed
         if node_id in cut_off:
             raise errors.RepositoryUnreachable(repository=repository, detail="connection refused")
 
-    cut_off, cluster.hooks["check_repository"] = {1, 2, 3}, check_link
+    cut_off = {1, 2, 3}
+    cluster.hooks["check_repository"] = check_link
     # The address of a new repository may be wrong for the nodes.
     with raises_error(reasons.node_cannot_write, match="connection refused"):
         await back_up(client)

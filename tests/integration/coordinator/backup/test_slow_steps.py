@@ -44,7 +44,8 @@ def check_outcome(job: Job, step: str, *, makes_progress: bool) -> None:
 
 
 async def test_replica_with_a_backlog(tmp_path: Path, makes_progress: bool) -> None:
-    cluster, loop = BackupCluster(tmp_path), asyncio.get_running_loop()
+    cluster = BackupCluster(tmp_path)
+    loop = asyncio.get_running_loop()
     for number in range(STEP_S):
         await cluster.async_client.create_database(f"backlog{number}")
     started_s = loop.time()
@@ -77,7 +78,8 @@ def lock_object(*_: object, on_locked: Callable[[], None]) -> None:
 async def test_repository_with_many_objects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str, method: str, work: Any, makes_progress: bool
 ) -> None:
-    loop, real_method = asyncio.get_running_loop(), getattr(Repository, method)
+    loop = asyncio.get_running_loop()
+    real_method = getattr(Repository, method)
 
     def work_slowly(*arguments: Any, **options: Any) -> Any:
         monkeypatch.setattr(Repository, method, real_method)

@@ -96,7 +96,9 @@ class Coordinator:
         names = self.leading.snapshots.configured = {"default": repository, "offsite": f"{repository}-offsite"}
         self.repositories = TwoSites(cluster.async_client, names)
         context = make_context(cluster, self.repositories, lambda: self.time_ms)
-        self.jobs, self.policies, self.published = self.leading.jobs, context.policies, list[str]()
+        self.jobs = self.leading.jobs
+        self.policies = context.policies
+        self.published = list[str]()
         self.scheduler = Scheduler(context, self.jobs, lambda policy_name, _: self.published.append(policy_name))
         self.service = PoliciesService(context, WorkQueue(context), self.scheduler)
         self.dead = False
@@ -380,7 +382,8 @@ async def test_repository_that_leaves_the_configuration_does_not_stop_other_poli
 
 
 async def test_policy_with_unknown_time_zone_is_named(cluster: BackupCluster) -> None:
-    store, spec = PolicyStore(cluster.async_client), make_spec(name="p", every_ms=HOUR)
+    store = PolicyStore(cluster.async_client)
+    spec = make_spec(name="p", every_ms=HOUR)
     await store.add_policy(BackupPolicy.from_spec(spec, START))
     [entry] = await store.list_policies()
     entry.value.spec.schedule.zone = "Lost/Zone"
@@ -452,7 +455,8 @@ async def test_next_coordinator_continues_run(
 
 async def test_two_coordinators_start_each_run_once(cluster: BackupCluster, tmp_path: Path) -> None:
     repository = new_repository(tmp_path)
-    one, other = Coordinator(cluster, repository), Coordinator(cluster, repository, "other")
+    one = Coordinator(cluster, repository)
+    other = Coordinator(cluster, repository, "other")
     async with serving(one) as client, serving(other, leads=False):
         await create_from_spec(client, make_policy_spec())
         for hour in range(1, 4):
@@ -468,7 +472,9 @@ async def test_slow_coordinator_does_not_start_duplicate_run(
     repository = new_repository(tmp_path)
     # The second takes the lease at once, because it has the same name. The first must not notice that by a renewal.
     slow, other = (Coordinator(cluster, repository, ttl_ms=HOUR) for _ in range(2))
-    start, go_on, came = slow.jobs.start, asyncio.Event(), asyncio.Event()
+    start = slow.jobs.start
+    go_on = asyncio.Event()
+    came = asyncio.Event()
 
     async def late(*args: Any, **more: Any) -> object:
         await go_on.wait()

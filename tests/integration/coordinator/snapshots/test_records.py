@@ -88,7 +88,8 @@ class Site:
 @pytest.fixture
 async def site(tmp_path: Path) -> AsyncIterator[Site]:
     repository, other = (open_repository(tmp_path / name, create=True) for name in ("default", "other"))
-    store, members = build_sample_store(), MemberList(cluster_id="c1", cluster_name="c1")
+    store = build_sample_store()
+    members = MemberList(cluster_id="c1", cluster_name="c1")
     take_snapshot_with_delta(store, repository, "s1")
     configured = {"default": repository.location, "other": other.location}
 

@@ -153,7 +153,8 @@ async def test_cluster_ids_are_remapped_for_old_engines(
 
     [record] = [one for one in document["records"] if one["@rid"] == f"#{names['v']}:0"]
     moved = decode_document(json.dumps(record).encode())
-    first, second = RID(names["v"], 0), RID(names["v"], 1)
+    first = RID(names["v"], 0)
+    second = RID(names["v"], 1)
     assert moved["one"] == second
     assert moved["many"] == LinkList([first, RID(7, 1)])
     assert moved["unordered"] == LinkSet([first])
@@ -271,7 +272,8 @@ def test_double_quotes_in_regexps_are_escaped(text: str, readable: str) -> None:
 async def test_quoted_property_texts_survive_round_trip(tmp_path: Path) -> None:
     cluster = InProcessCluster()
     await import_database(cluster.async_client, EXAMPLE, "x")
-    first, second = tmp_path / "first.json", tmp_path / "second.json"
+    first = tmp_path / "first.json"
+    second = tmp_path / "second.json"
     report = await export_database(cluster.async_client.raw, "x", first, gzip=False)
     [written] = [one for one in json.loads(first.read_text())["schema"]["classes"] if one["name"] == "T"]
     by_name = {one["name"]: one for one in written["properties"]}

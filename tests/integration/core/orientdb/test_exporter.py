@@ -98,8 +98,10 @@ async def test_template_survives_round_trip(cluster: InProcessCluster, tmp_path:
     await import_database(cluster.async_client, path, "empty32")
     out = tmp_path / "out.json"
     await export_database(cluster.async_client.raw, "empty32", out, gzip=False)
-    model, ours = json.loads(path.read_text()), json.loads(out.read_text())
-    info, expected = ours.pop("info"), model.pop("info")
+    model = json.loads(path.read_text())
+    ours = json.loads(out.read_text())
+    info = ours.pop("info")
+    expected = model.pop("info")
     assert list(info) == [*(key for key in expected if key != "engine-build"), "quiesce"]
     for key in ("name", "default-cluster-id", "exporter-version", "schemaRecordId", "indexMgrRecordId"):
         assert info[key] == expected[key]

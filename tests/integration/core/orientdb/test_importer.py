@@ -233,7 +233,8 @@ async def test_batches_are_bounded(cluster: InProcessCluster, tmp_path: Path) ->
     path = write_export(
         tmp_path / "x.json", *(build_record_json(14, n, code=str(n), text="x" * 20_000) for n in range(500))
     )
-    sizes, in_flight = [], []
+    sizes = []
+    in_flight = []
 
     async def write_slowly(_database: str, operations: Sequence[Operation]) -> None:
         sizes.append(sum(len(body) for operation in operations for body in operation.fill.bodies))
@@ -573,7 +574,8 @@ async def test_corrupt_file_raises_typed_error_or_imports_as_reported(tmp_path: 
 
 @pytest.mark.parametrize("way", ["skipping", "merge"])
 async def test_file_truncated_at_any_byte_is_rejected(tmp_path: Path, way: str) -> None:
-    data, path = small(tmp_path), tmp_path / "x.json"
+    data = small(tmp_path)
+    path = tmp_path / "x.json"
     cluster = await target(tmp_path)
     for end in sample(range(len(data)), 13):
         path.write_bytes(data[:end])

@@ -341,7 +341,8 @@ async def test_records_that_do_not_fit_their_class_are_refused(
 async def test_partial_exports_add_up_to_the_database(cluster: InProcessCluster, tmp_path: Path, options: str) -> None:
     await cluster.async_client.raw.alter_schema("x", [SchemaChange(create_cluster=RecordCluster(id=3, name="default"))])
     await cluster.async_client.database("x").write([entries.update(15, 3, b'{"@class":"B","code":"two"}')])
-    definitions, records = tmp_path / "definitions.json", tmp_path / "records.json"
+    definitions = tmp_path / "definitions.json"
+    records = tmp_path / "records.json"
     await export_database(
         cluster.async_client.raw, "x", definitions, options=parse_export_options("-includeRecords=false")
     )

@@ -96,7 +96,8 @@ def test_a_conflict_between_steps_follows_the_same_rule(site: ArchivedSite, rule
         site.after_write = lambda: None
         site.sql("CREATE VERTEX Person SET name = 'Bob'", f"UPDATE {ADA} SET age = 31")
 
-    wrong, site.after_write = site.run("DELETE VERTEX Person"), write_once
+    wrong = site.run("DELETE VERTEX Person")
+    site.after_write = write_once
     if rule == "fail":
         with pytest.raises(FailedAfterChange, match=r"has changed 1 record.*#6:1: #6:3 has its key") as error:
             site.undo(wrong)
@@ -124,7 +125,8 @@ def test_a_contended_write_becomes_steps_only_on_request(site: ArchivedSite) -> 
 @pytest.mark.parametrize("rule", RULES)
 @pytest.mark.parametrize("command", ["undo", "recover"])
 def test_a_rerun_keeps_what_clients_wrote_after_the_interruption(site: ArchivedSite, command: str, rule: str) -> None:
-    point, expected = site.back_up(), read_documents(site)
+    point = site.back_up()
+    expected = read_documents(site)
     ids = [site.run("UPDATE Person SET age = 0"), site.run("DELETE VERTEX Person")]
     recover = partial(site.recover, point, "Person", on_conflict=rule, continues=True)
     run = recover if command == "recover" else lambda: site.undo(ids, rule).part
@@ -149,7 +151,8 @@ def test_a_rerun_keeps_deletions_and_changes_of_intact_records(site: ArchivedSit
 @pytest.mark.usefixtures("single_steps")
 @pytest.mark.parametrize("event", ["undone", "trimmed", "off"])
 def test_a_rerun_finishes_after_an_undo_or_without_the_change_log(site: ArchivedSite, event: str) -> None:
-    recover, expected = partial(site.recover, site.back_up(), "Person"), read_documents(site)
+    recover = partial(site.recover, site.back_up(), "Person")
+    expected = read_documents(site)
     site.sql("DELETE VERTEX Person")
     first_run = site.run(lambda: interrupt(site, recover, after_writes=1))
     unfinished = site.attempt
@@ -178,7 +181,8 @@ def test_a_rerun_overwrites_exactly_the_rest(site: ArchivedSite) -> None:
 @pytest.mark.parametrize("after_writes", [1, 2, 3, 4])
 def test_a_rerun_follows_links_through_recovered_records(site: ArchivedSite, after_writes: int) -> None:
     site.sql(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
-    recover, expected = partial(site.recover, site.back_up(), ADA, with_links=2), read_documents(site)
+    recover = partial(site.recover, site.back_up(), ADA, with_links=2)
+    expected = read_documents(site)
     site.sql("DELETE VERTEX Person")
     interrupt(site, recover, after_writes)
     recover(continues=True)
@@ -303,7 +307,8 @@ def test_a_changed_edge_that_goes_with_its_vertex_is_not_listed(site: ArchivedSi
 def test_a_recovered_lightweight_edge_is_not_added_again(site: ArchivedSite) -> None:
     loop = {**site.read(CY), "out_": LinkBag([CY]), "in_": LinkBag([CY])}
     site.write([update(CY, loop, unsafe=True)])
-    point, expected = site.back_up(), read_documents(site)
+    point = site.back_up()
+    expected = read_documents(site)
     wrong = site.run(f"DELETE VERTEX {CY}")
     site.recover(point, CY)
     site.undo(wrong, "skip")
@@ -311,7 +316,8 @@ def test_a_recovered_lightweight_edge_is_not_added_again(site: ArchivedSite) -> 
 
 
 def test_an_edge_that_an_earlier_undo_has_moved_back_is_no_conflict(site: ArchivedSite) -> None:
-    edge, bag = site.read(ADA_KNOWS_BOB), LinkBag([ADA_KNOWS_BOB])
+    edge = site.read(ADA_KNOWS_BOB)
+    bag = LinkBag([ADA_KNOWS_BOB])
     changes: dict[RID, dict[str, Any]] = {edge.rid: {"in": CY}, BOB: {"in_Knows": LinkBag([])}, CY: {"in_Knows": bag}}
     move = site.run(
         lambda: site.write([update(rid, {**site.read(rid), **fields}, unsafe=True) for rid, fields in changes.items()])
@@ -329,7 +335,8 @@ def test_a_selected_undo_gives_back_what_it_has_overwritten(site: ArchivedSite) 
 
 
 def test_a_recovered_record_that_must_stay_keeps_its_values(site: ArchivedSite) -> None:
-    point, first = site.back_up(), site.run(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
+    point = site.back_up()
+    first = site.run(f"CREATE EDGE Knows FROM {BOB} TO {CY}")
     site.sql(f"UPDATE {CY} SET age = 0", f"DELETE VERTEX {CY}")
     recovery = site.run(lambda: site.recover(point, CY))
     site.sql(f"CREATE EDGE Knows FROM {ADA} TO {CY}")

@@ -106,7 +106,8 @@ class RecoveredHistories(histories.OriginalAndRestored):
 
     def back_up_and_restore(self) -> None:
         self.snapshots += 1
-        replica, cluster = self.original, InProcessCluster(self.original)
+        replica = self.original
+        cluster = InProcessCluster(self.original)
         manifest = back_up(replica, self.repository, f"s{self.snapshots}")
         # During the recovery, the cluster fills the unfinished indexes of the original.
         original = describe_database(replica, "people")

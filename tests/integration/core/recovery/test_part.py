@@ -57,7 +57,8 @@ def read_documents(site: Site) -> dict[RID, Any]:
 
 
 def test_a_vertex_comes_back_with_its_edges_and_newer_edges_stay(site: Site) -> None:
-    point, old = site.back_up(), site.read(ADA)
+    point = site.back_up()
+    old = site.read(ADA)
     site.sql(f"UPDATE {ADA} SET age = 31")
     seen_version = site.read(ADA).version
     newer = site.sql(f"DELETE VERTEX {ADA}", f"CREATE EDGE Knows FROM {CY} TO {BOB}", f"UPDATE {BOB} SET age = 40")
@@ -94,7 +95,8 @@ def test_an_end_keeps_the_bytes_of_its_other_fields(site: Site) -> None:
 
 
 def test_an_edge_without_its_other_end_is_omitted_unless_links_are_followed(site: Site) -> None:
-    point, old = site.back_up(), read_documents(site)
+    point = site.back_up()
+    old = read_documents(site)
     site.sql(f"DELETE VERTEX [{ADA}, {BOB}]")
     site.recover(point, ADA, dry_run=True)
     assert (site.changes[0].action, site.changes[0].detail) == (RECORD_ACTION_OMIT, "its end #6:1 is missing")
@@ -137,7 +139,8 @@ def test_a_wrong_update_is_a_conflict_and_the_condition_is_tested_on_the_snapsho
 
 def test_a_link_that_only_looks_like_a_bag_is_an_ordinary_field(site: Site) -> None:
     site.sql(f"UPDATE {ADA} SET in_charge = {BOB}")
-    point, old = site.back_up(), read_documents(site)
+    point = site.back_up()
+    old = read_documents(site)
     site.sql(f"UPDATE {ADA} SET in_charge = {CY}")
     site.recover(point, ADA, on_conflict="overwrite")
     assert read_documents(site) == old
@@ -155,7 +158,9 @@ def test_dropped_classes_come_back_with_their_schema_and_ids(site: Site) -> None
     # Only an import brings such an index.
     text_index = db.IndexDefinition(name="Order.text", type="FULLTEXT", class_name="Order")
     site.alter_schema([db.SchemaChange(publish_cluster="order"), db.SchemaChange(create_index=text_index)])
-    point, old, definition = site.back_up(), read_documents(site), site.schema.definition
+    point = site.back_up()
+    old = read_documents(site)
+    definition = site.schema.definition
     later = site.sql("INSERT INTO `Order` SET code = 2")
     site.sql("DROP CLASS Refund", "DROP CLASS `Order`", "DROP CLASS Base")
     report = site.recover(point, "Order")
@@ -177,7 +182,8 @@ def test_a_class_that_was_created_again_keeps_its_new_records(site: Site) -> Non
 
 def test_a_part_above_the_budget_comes_back_in_steps(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     site.write([create({"name": f"n{number}", "text": "x" * 20_000}, class_name="Person") for number in range(20)])
-    point, old = site.back_up(), read_documents(site)
+    point = site.back_up()
+    old = read_documents(site)
     site.sql("UPDATE Person SET age = 1")
     monkeypatch.setattr(write_budget, "WRITE_WORK", 6_000_000)
     assert not site.recover(point, "Person", on_conflict="overwrite").atomic
@@ -188,7 +194,8 @@ def test_a_part_above_the_budget_comes_back_in_steps(site: Site, monkeypatch: py
 def test_a_dropped_vertex_class_gets_both_ends_of_its_edges_in_steps(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    point, old = site.back_up(), read_documents(site)
+    point = site.back_up()
+    old = read_documents(site)
     site.sql("DROP CLASS Person UNSAFE")
     limit_writes(monkeypatch, 4)
     assert not site.recover(point, "Person").atomic
@@ -224,7 +231,8 @@ def test_lightweight_edges_come_back_at_both_ends(site: Site) -> None:
     for rid, bag, target in ((ADA, "out_Knows", CY), (CY, "in_Knows", ADA)):
         document = site.read(rid).document()
         site.write([update(rid, {**document, bag: LinkBag([*document.get(bag, ()), target, target])}, unsafe=True)])
-    point, old = site.back_up(), read_documents(site)
+    point = site.back_up()
+    old = read_documents(site)
     site.sql(f"DELETE VERTEX {ADA}")
     site.recover(point, ADA)
     assert read_documents(site) == old
@@ -273,9 +281,11 @@ def test_records_that_exchange_keys_share_a_write(
     site: Site, monkeypatch: pytest.MonkeyPatch, circle: int, fits: bool
 ) -> None:
     ids = [written.rid for written in site.write([create({"name": f"n{n}"}, class_name="Person") for n in range(20)])]
-    point, old = site.back_up(), read_documents(site)
+    point = site.back_up()
+    old = read_documents(site)
     # Every fourth record is in a circle. The others form a chain, in which a record needs the key of a later one.
-    ring, line = ids[::4][:circle], [rid for rid in ids if rid not in ids[::4][:circle]]
+    ring = ids[::4][:circle]
+    line = [rid for rid in ids if rid not in ids[::4][:circle]]
     names = dict(zip(ring, [old[rid]["name"] for rid in (*ring[1:], ring[0])], strict=True))
     names |= zip(line, ["new", *(old[rid]["name"] for rid in line[:-1])], strict=True)
     site.write([update(rid, {**old[rid], "name": name}) for rid, name in names.items()])
@@ -374,7 +384,8 @@ def test_records_by_id_cost_only_their_pages(site: Site, monkeypatch: pytest.Mon
     for page in range(5):
         site.alter_schema([db.SchemaChange(reserve_ids=db.ReserveIds(cluster=8, next_position=page * PAGE_POSITIONS))])
         ids += [written.rid for written in site.write([create({}, class_name="Note")] * 20)]
-    point, read_pages = site.back_up(), list[int]()
+    point = site.back_up()
+    read_pages = list[int]()
     read_segments = point.read_segments
 
     def note_pages(rows: Iterable[SegmentRow]) -> Any:

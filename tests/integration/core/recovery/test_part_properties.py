@@ -91,11 +91,9 @@ def apply_event(site: Site, action: str, first: int, second: int) -> None:
         ids = select(records, *class_names) or [RID(3, 0)]
         return ids[choice % len(ids)]
 
-    vertex, other, edge = (
-        choose(first, "Person", "Pilot"),
-        choose(second, "Person", "Pilot"),
-        choose(first, "Knows", "E"),
-    )
+    vertex = choose(first, "Person", "Pilot")
+    other = choose(second, "Person", "Pilot")
+    edge = choose(first, "Knows", "E")
 
     def change(*changes: tuple[RID, str, Any]) -> None:
         """Write several records at once. A function gets the old value."""
@@ -137,7 +135,8 @@ def check_promises(case: Case, selected: set[RID], old: Records, before: Records
             assert rid in before, "an edge without an end came back"
             is_recovered = False
         assert read_fields(record) == read_fields((old if is_recovered else before)[rid])
-        links, live_links = count_links(record), count_links(before.get(rid))
+        links = count_links(record)
+        live_links = count_links(before.get(rid))
         assert {link for _, link in live_links - links} <= overwritten & edges, "a newer edge was removed"
         for name, link in (links - live_links).keys() - count_links(old.get(rid)).keys():
             assert after[link][name.partition("_")[0]] == rid, "a link was invented"
@@ -165,8 +164,10 @@ def recover_and_check(site: Site, point: RecoveryPoint, old: Records, case: Case
     has_where = case.where and bool(case.classes)
     selected = {*named, *(rid for rid in of_classes if not has_where or old[rid]["n"] < 2)}
     options: dict[str, Any] = {"where": "n < 2" * has_where, "with_links": case.with_links}
-    before, definition = site.read_all(), site.schema.definition
-    broken_edges, half_edges = site.find_broken_edges(), find_half_lightweight_edges(before)
+    before = site.read_all()
+    definition = site.schema.definition
+    broken_edges = site.find_broken_edges()
+    half_edges = find_half_lightweight_edges(before)
 
     def recover(*, dry_run: bool) -> Any:
         try:
@@ -234,7 +235,8 @@ def test_the_promises_hold_for_any_history_and_selection(case: Case) -> None:
         site.sql(*SCHEMA, *(f"CREATE VERTEX Person SET code = {code}, n = {code % 3}" for code in range(4)))
         for arguments in case.before:
             apply_event(site, *arguments)
-        point, old = site.back_up(), site.read_all()
+        point = site.back_up()
+        old = site.read_all()
         for arguments in case.after:
             apply_event(site, *arguments)
         if case.write_limit:

@@ -119,7 +119,8 @@ def test_a_statement_that_has_broken_the_graph_is_undone(site: ArchivedSite, acc
 def test_a_vertex_that_has_replaced_another_gives_back_its_edges_and_its_key(
     site: ArchivedSite, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before, twin = read_documents(site), RID(6, 3)
+    before = read_documents(site)
+    twin = RID(6, 3)
     operations = [
         delete(BOB),
         create({"name": "Bob"}, class_name="Person"),
@@ -257,7 +258,9 @@ def test_unknown_later_changes_refuse_the_undo(site: ArchivedSite) -> None:
 
 def test_the_history_finds_statements(site: ArchivedSite, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sql_changes, "BATCH_RECORDS", 2)
-    large, large_ms, site.user = site.run("UPDATE Person SET age = 0"), site.time_ms, "bob"
+    large = site.run("UPDATE Person SET age = 0")
+    large_ms = site.time_ms
+    site.user = "bob"
     small = site.run(f"DELETE VERTEX {ADA}")
 
     def list_ids(**filters: Any) -> list[int]:
@@ -363,7 +366,8 @@ def test_rerun_has_no_conflict_after_an_undo_of_several_was_undone(site: Archive
 
 
 def test_recovery_of_a_dropped_class_is_undone_together_with_an_earlier_update(site: ArchivedSite) -> None:
-    note, point = site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1"), site.back_up()
+    note = site.sql("CREATE CLASS Note", "INSERT INTO Note SET n = 1")
+    point = site.back_up()
     wrong = site.run("UPDATE Note SET n = 2")
     site.sql("DROP CLASS Note")
     site.recover(point, note)
@@ -372,7 +376,8 @@ def test_recovery_of_a_dropped_class_is_undone_together_with_an_earlier_update(s
 
 
 def test_all_attempts_of_a_recovery_name_one_statement(site: ArchivedSite) -> None:
-    point, attempt = site.back_up(), RecordingAttempt("job")
+    point = site.back_up()
+    attempt = RecordingAttempt("job")
     request = RecoverRequest(database=NAME, selection={"classes": ["Person"]})
     site.sql(f"DELETE VERTEX {CY}")
 

@@ -43,7 +43,8 @@ def make_changes(count: int) -> list[Change]:
 
 
 def test_changes_are_read_back_from_each_kind_of_storage(make_address: Callable[[], str]) -> None:
-    repository, changes = open_repository(make_address(), create=True), make_changes(20)
+    repository = open_repository(make_address(), create=True)
+    changes = make_changes(20)
     archive = write_archive(repository, "old name/1", changes)
     assert summarize_full_groups(archive) == 2
     assert list(archive.read_changes(ORIGIN)) == changes
@@ -53,7 +54,8 @@ def test_changes_are_read_back_from_each_kind_of_storage(make_address: Callable[
 
 
 def test_any_range_has_exactly_its_changes(repository: Repository) -> None:
-    changes, chooser = make_changes(30), random.Random(1)
+    changes = make_changes(30)
+    chooser = random.Random(1)
     archive = write_archive(repository, CLUSTER, changes)
     positions = [ORIGIN, *map(get_position, changes), *map(ChangePosition, range(1, 31))]
     for _ in range(40):
@@ -88,7 +90,9 @@ def test_targets_outside_the_archive_are_refused_before_any_change(repository: R
 
 
 def test_a_writer_that_wakes_up_late_is_fenced(repository: Repository) -> None:
-    changes, frozen, successor = make_changes(4), Archive(repository, CLUSTER), Archive(repository, CLUSTER)
+    changes = make_changes(4)
+    frozen = Archive(repository, CLUSTER)
+    successor = Archive(repository, CLUSTER)
     old_end = frozen.start(ORIGIN, START_MS)
     with raises_error(reasons.archive_advanced):
         successor.start(ORIGIN, START_MS)

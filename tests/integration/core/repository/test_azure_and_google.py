@@ -195,7 +195,8 @@ def test_kit_distinguishes_providers_and_accounts() -> None:
 
 
 def test_archived_blobs_are_named_and_not_reused(azure: AzureServer) -> None:
-    store, repository = build_sample_store(pages=1), open_repository(azure.address("tiers"), create=True)
+    store = build_sample_store(pages=1)
+    repository = open_repository(azure.address("tiers"), create=True)
     names = set(list_snapshot_objects(take_snapshot(store, repository, "s1")[0]))
     for name in names:
         azure.set_tier(f"tiers/{name}", "Archive")

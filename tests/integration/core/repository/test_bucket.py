@@ -62,7 +62,9 @@ def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
 ) -> None:
     # A backup that has found its base cancels the reads of other manifests. How many of them have begun is chance.
     monkeypatch.setattr("quiesce_core.repository.repository.READ_AHEAD", 1)
-    store, repository, counts = build_sample_store(pages=2), open_repository(address, create=True), []
+    store = build_sample_store(pages=2)
+    repository = open_repository(address, create=True)
+    counts = []
     for number in range(8):
         store.put(1, 3, 0, b"%d" % number)
         # Each worker is a new process.
@@ -83,7 +85,9 @@ def test_the_requests_of_a_backup_do_not_grow_with_the_number_of_snapshots(
 @pytest.mark.long
 def test_backups_restores_and_garbage_collection_survive_faults(address: str, proxy: Proxy, s3: S3Server) -> None:
     """Each of them succeeds, or fails with a typed error and succeeds later. No snapshot is harmed."""
-    store, repository, now_ms = build_sample_store(pages=3), open_repository(address, create=True), clock_ms()
+    store = build_sample_store(pages=3)
+    repository = open_repository(address, create=True)
+    now_ms = clock_ms()
     # What each snapshot must contain, and the successful ones that are not removed.
     right: dict[str, Bodies] = {}
     kept: list[str] = []
@@ -174,7 +178,8 @@ def test_archived_objects_are_not_reused(
     key = generate_key() if state == "encrypted" else ""
     if key:
         create_repository(address, {"cluster": key}, 1)
-    store, repository = build_sample_store(pages=1), open_repository(address, create=True, key=key)
+    store = build_sample_store(pages=1)
+    repository = open_repository(address, create=True, key=key)
     take_snapshot(store, repository, "s1")
     archived_names = archive_packs_and_tables(repository, proxy, storage_class)
     proxy.thawed = archived_names if state == "thawed" else set()
@@ -206,7 +211,8 @@ def test_archived_marker_does_not_count_as_damaged(store: ObjectStore, proxy: Pr
 
 
 def test_copy_writes_archived_objects_again(address: str, proxy: Proxy, tmp_path: Path) -> None:
-    store, source = build_sample_store(pages=1), open_repository(tmp_path / "source", create=True)
+    store = build_sample_store(pages=1)
+    source = open_repository(tmp_path / "source", create=True)
     target = open_repository(address, create=True)
     copy_snapshot(source, target, take_snapshot(store, source, "s1")[0], lambda _done, _total: None)
     proxy.thawed = archive_packs_and_tables(target, proxy)
@@ -216,7 +222,8 @@ def test_copy_writes_archived_objects_again(address: str, proxy: Proxy, tmp_path
 
 
 def test_full_snapshot_shares_no_object(tmp_path: Path) -> None:
-    store, repository = build_sample_store(pages=2), open_repository(tmp_path / "repository", create=True)
+    store = build_sample_store(pages=2)
+    repository = open_repository(tmp_path / "repository", create=True)
     first_manifest, _ = take_snapshot(store, repository, "s1")
     full_manifest, _ = take_snapshot(store, repository, "s2", full=True)
     for name in list_snapshot_objects(first_manifest):

@@ -237,7 +237,8 @@ def test_hanging_search_has_a_deadline(s3: S3Server, monkeypatch: pytest.MonkeyP
 @contextmanager
 def running_https(s3: S3Server, *, is_authority: bool = False) -> Iterator[Proxy]:
     """Run a front for the server. Its certificate is self-signed, and in `trusted/server.crt`."""
-    key, now = ec.generate_private_key(ec.SECP256R1()), datetime.now(UTC)
+    key = ec.generate_private_key(ec.SECP256R1())
+    now = datetime.now(UTC)
     name = x509.Name.from_rfc4514_string("CN=s3")
     certificate = (
         x509.CertificateBuilder(name, name, key.public_key(), 1, now - timedelta(days=1), now + timedelta(days=1))

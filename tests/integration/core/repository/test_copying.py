@@ -30,7 +30,8 @@ pytestmark = [pytest.mark.usefixtures("no_power_is_lost"), pytest.mark.xdist_gro
 def source(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Repository:
     """A directory with the snapshot `large`, whose packs measure the rate of a link, and the later snapshot `small`."""
     monkeypatch.setattr("quiesce_core.snapshot.containers.PACK_BYTES", 400_000)
-    repository, store = open_repository(tmp_path / "source", create=True), build_sample_store(pages=1)
+    repository = open_repository(tmp_path / "source", create=True)
+    store = build_sample_store(pages=1)
     for number in range(12):
         store.put(1, 9, 1_024 * number, b'{"text":"%s"}' % Random(number).randbytes(300_000).hex().encode())
     manifest, _ = take_snapshot(store, repository, "large")

@@ -206,7 +206,8 @@ def test_error_names_bad_pack(repository: Repository, make: Callable[[Path], Non
 
 @pytest.mark.parametrize("make", FILES)
 def test_bad_markers_and_drill_records(repository: Repository, make: Callable[[Path], None]) -> None:
-    root, now_ms = Path(repository.location), clock_ms()
+    root = Path(repository.location)
+    now_ms = clock_ms()
     for name in ("pins/good.x.json", "removals/good.x.json", "claims/good.x.json", "verified/good/x.drill"):
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         make(root / name)

@@ -63,7 +63,8 @@ def address(request: pytest.FixtureRequest, s3: S3Server, tmp_path: Path, monkey
 
 def attack(s3: S3Server, address: str) -> None:
     """Delete every version that can be deleted, and hide the others behind other bytes or a deletion."""
-    client, prefix = s3.client(), address.partition("?")[0].rpartition("/")[2]
+    client = s3.client()
+    prefix = address.partition("?")[0].rpartition("/")[2]
     found = client.list_object_versions(Bucket=LOCKED_BUCKET, Prefix=prefix)
     kept = set()
     for one in (*found["Versions"], *found.get("DeleteMarkers", ())):
@@ -81,7 +82,8 @@ def attack(s3: S3Server, address: str) -> None:
 
 
 def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, address: str, tmp_path: Path) -> None:
-    store, repository = build_sample_store(pages=1), open_repository(address)
+    store = build_sample_store(pages=1)
+    repository = open_repository(address)
     back_up(store, repository, "s1")
     store.put(1, 9, 7, b"changed")
     back_up(store, repository, "s2")
@@ -103,7 +105,8 @@ def test_all_snapshots_restore_from_a_time_before_an_attack(s3: S3Server, addres
 @pytest.mark.long
 @pytest.mark.usefixtures("small_groups")
 def test_change_files_and_their_copies_survive_an_attack(s3: S3Server, address: str, tmp_path: Path) -> None:
-    changes, origin = [make_change(index) for index in range(1, 19)], ChangePosition(0)
+    changes = [make_change(index) for index in range(1, 19)]
+    origin = ChangePosition(0)
     key = (tmp_path / "key").read_text()
     create_repository(str(tmp_path / "source"), {"cluster": key} if key else {}, 1)
     source = write_archive(open_repository(tmp_path / "source"), "c1", changes[:6])
@@ -154,7 +157,8 @@ def test_deleted_objects_are_readable_in_the_past_and_can_be_stored_again(
         return real(self, method, name, **arguments, **size)
 
     monkeypatch.setattr(BucketConnection, "call_api", call)
-    store, repository = build_sample_store(pages=1), open_repository(address)
+    store = build_sample_store(pages=1)
+    repository = open_repository(address)
     back_up(store, repository, "s1")
     there = capture_time_between_changes()
     remove_snapshot(repository, "s1", lambda _: None, now_ms=clock_ms())
@@ -178,7 +182,9 @@ def locked_until(repository: Repository, name: str) -> int:
 
 
 def test_a_newer_snapshot_extends_the_locks_of_the_objects_that_it_shares(address: str) -> None:
-    store, repository, now_ms = build_sample_store(pages=1), open_repository(address), clock_ms()
+    store = build_sample_store(pages=1)
+    repository = open_repository(address)
+    now_ms = clock_ms()
     first = back_up(store, repository, "s1")
     [shared] = [storage.format_pack_name(pack.digest) for pack in first.packs]
     assert now_ms + DAYS * DAY_MS <= locked_until(repository, shared) <= now_ms + DAYS * DAY_MS * 5 // 4 + 60_000
@@ -200,9 +206,11 @@ def test_lock_is_extended_once_per_quarter_period(address: str, monkeypatch: pyt
         real(self, names, until_ms, on_locked)
 
     monkeypatch.setattr(BucketVersions, "lock", lock)
-    store, repository = build_sample_store(pages=1), open_repository(address)
+    store = build_sample_store(pages=1)
+    repository = open_repository(address)
     name = storage.format_pack_name(back_up(store, repository, "s1").packs[0].digest)
-    stored, data = repository.objects.to_stored_name(name), repository.objects.get(name)
+    stored = repository.objects.to_stored_name(name)
+    data = repository.objects.get(name)
     assert locked.count(stored) == 1
     store.put(1, 9, 7, b"changed")
     back_up(store, repository, "s2")
@@ -223,7 +231,8 @@ def test_a_lock_lasts_up_to_a_quarter_longer(at_ms: int, days: int) -> None:
 
 
 def test_each_lock_counts_as_progress(address: str) -> None:
-    repository, on_locked = open_repository(address), Mock()
+    repository = open_repository(address)
+    on_locked = Mock()
     draft, _ = take_snapshot(build_sample_store(pages=1), repository, "s1", publish=False)
     repository.publish_manifest(draft, on_locked)
     assert on_locked.call_count >= len(list_snapshot_objects(draft))
@@ -271,7 +280,9 @@ def test_site_recovers_from_a_bucket_whose_objects_were_deleted(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
-    prefix, client, kit = os.urandom(8).hex(), s3.client(), str(tmp_path / "lost" / "recovery-kit.toml")
+    prefix = os.urandom(8).hex()
+    client = s3.client()
+    kit = str(tmp_path / "lost" / "recovery-kit.toml")
     address, new_address = (s3.address(name, bucket=LOCKED_BUCKET) for name in (prefix, f"new-{prefix}"))
     assert run(["init", "c1", "--host=db1", "--repository", address, "--lock-days=30", "--directory=lost"]) == 0
     monkeypatch.setenv("QUIESCE_KEY_FILE", kit)

@@ -40,7 +40,8 @@ def storage_kind(request: pytest.FixtureRequest) -> str:
 @pytest.fixture
 def repository(address: str) -> Repository:
     """A repository with five snapshots that share pages, and have deltas."""
-    opened, store = open_repository(address, create=True), build_sample_store(pages=2)
+    opened = open_repository(address, create=True)
+    store = build_sample_store(pages=2)
     for number in range(5):
         store.put(1, 3, number, b'{"n":%d}' % number * 100)
         manifest, _ = take_snapshot(store, opened, f"s{number}")
@@ -49,7 +50,8 @@ def repository(address: str) -> Repository:
 
 
 def test_intact_repository_is_checked_incrementally(repository: Repository, monkeypatch: pytest.MonkeyPatch) -> None:
-    packs, pack_bytes = len(repository.list_packs()), sum(repository.list_pack_sizes().values())
+    packs = len(repository.list_packs())
+    pack_bytes = sum(repository.list_pack_sizes().values())
     read = [report_damage(repository, 0.0001, now_ms) for now_ms in range(1, packs + 1)]
     assert not any(report.damages for report in read)
     assert read[0].snapshots == 5
@@ -120,8 +122,10 @@ def test_copy_transfers_only_missing_objects_and_restores_standalone(repository:
 def test_a_copy_that_fails_leaves_no_snapshot_and_can_be_repeated(
     repository: Repository, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    target, manifest = open_repository(tmp_path / "copy", create=True), repository.read_manifest("s4")
-    real, puts = type(target.objects).put_if_absent, [0]
+    target = open_repository(tmp_path / "copy", create=True)
+    manifest = repository.read_manifest("s4")
+    real = type(target.objects).put_if_absent
+    puts = [0]
 
     def fill_up(store: object, name: str, data: bytes) -> bool:
         puts[0] += name.startswith("packs/")
@@ -139,7 +143,8 @@ def test_a_copy_that_fails_leaves_no_snapshot_and_can_be_repeated(
 
 
 def test_a_copy_keeps_objects_that_were_garbage_in_the_target(repository: Repository, tmp_path: Path) -> None:
-    target, manifest = open_repository(tmp_path / "copy", create=True), repository.read_manifest("s0")
+    target = open_repository(tmp_path / "copy", create=True)
+    manifest = repository.read_manifest("s0")
     copy_snapshot(repository, target, manifest, lambda _done, _total: None)
     remove_snapshot(target, "s0", lambda _: None, now_ms=1)
     collect_garbage(target, DAY_MS)
@@ -152,7 +157,8 @@ async def test_a_snapshot_is_read_like_a_scan_of_its_database(repository: Reposi
     point = RecoveryPoint(repository, repository.read_manifest("s4"))
     contents = PointExportClient(point.open_database("world"), point.position.log_index)
     messages = [ScanResponse.FromString(message) async for message in contents.scan_packed("world")]
-    definition, records = messages[0].database, [record for message in messages for record in message.records]
+    definition = messages[0].database
+    records = [record for message in messages for record in message.records]
     assert {cluster.name: cluster.records for cluster in definition.clusters} == {"default": 44, "city": 40}
     assert [(r.cluster, r.position) for r in records] == sorted((r.cluster, r.position) for r in records)
     assert len(records) == 84
@@ -171,7 +177,8 @@ def test_progress_of_a_check_ends_at_its_total(tmp_path: Path) -> None:
 
 
 def test_maintenance_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    one, other = str(tmp_path / "one"), str(tmp_path / "other")
+    one = str(tmp_path / "one")
+    other = str(tmp_path / "other")
     take_snapshot(build_sample_store(pages=1), open_repository(one, create=True), "s1")
     assert run(["repository", "copy", one, other]) == 0
     assert run(["repository", "check", other, "--read-data", "100%"]) == 0
@@ -186,10 +193,12 @@ def test_maintenance_commands(tmp_path: Path, capsys: pytest.CaptureFixture[str]
 
 
 def test_sweep_reads_per_object_do_not_grow_with_object_count(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    repository, count = open_repository(tmp_path, create=True), 200
+    repository = open_repository(tmp_path, create=True)
+    count = 200
     for number in range(count):
         repository.objects.put_if_absent(storage.format_pack_name(f"{number:064x}"), b"x")
-    get, sizes = repository.objects.get, []
+    get = repository.objects.get
+    sizes = []
 
     def counted_get(name: str, *arguments: int) -> bytes:
         sizes.append(len(data := get(name, *arguments)))

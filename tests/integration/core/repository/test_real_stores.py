@@ -42,14 +42,16 @@ class Gateway:
         with closing(http.client.HTTPConnection(self.upstream, timeout=60)) as connection:
             connection.request(method, path, body, headers)
             answer = connection.getresponse()
-            data, answer_headers = answer.read(), {name.lower(): value for name, value in answer.getheaders()}
+            data = answer.read()
+            answer_headers = {name.lower(): value for name, value in answer.getheaders()}
         if "list-type" in (query := parse_qs(urlsplit(path).query)):
             data = data.replace(b"</ListBucketResult>", self._format_entries(query) + b"</ListBucketResult>")
             answer_headers.pop("content-length", None)
         return HttpAnswer(answer.status, data, answer_headers)
 
     def _format_entries(self, query: dict[str, list[str]]) -> bytes:
-        [prefix], entries = query["prefix"], ""
+        [prefix] = query["prefix"]
+        entries = ""
         for key in (key for key in self.foreign_keys if key.startswith(prefix)):
             folder, slash, _ = key.removeprefix(prefix).partition("/")
             is_folder = bool(slash) and "delimiter" in query
@@ -73,7 +75,8 @@ def gateway(s3: S3Server) -> Iterator[Gateway]:
 
 def use_repository(address: str) -> None:
     """Create a repository, back up twice, collect its garbage, and verify it."""
-    repository, store = open_repository(address, create=True), build_sample_store(pages=1)
+    repository = open_repository(address, create=True)
+    store = build_sample_store(pages=1)
     for snapshot_id in ("s0", "s1"):
         take_snapshot(store, repository, snapshot_id)
     assert not collect_garbage(repository, 1, grace_ms=0).removed

@@ -160,7 +160,8 @@ def test_repair_with_the_kit_lets_backups_continue(loss: str, capsys: Capture) -
 
 @pytest.mark.xdist_group("s3")
 def test_kit_repairs_a_locked_bucket(s3: S3Server) -> None:
-    address, client = s3.address("kit", bucket=LOCKED_BUCKET), s3.client()
+    address = s3.address("kit", bucket=LOCKED_BUCKET)
+    client = s3.client()
     run_ok(f"repository init {address} --key-file main.key --recovery-key-file main-recovery.key --lock-days 1")
     run_ok(f"repository kit write {KIT} --repository locked={address}")
     back_up("s1", address)
@@ -308,7 +309,8 @@ def test_authority_of_the_kit_issues_certificates() -> None:
 
 
 def test_cut_or_mistyped_kit_is_refused() -> None:
-    text, kit = KIT.read_text(), read_kit(KIT)
+    text = KIT.read_text()
+    kit = read_kit(KIT)
     for length in sample(range(30, len(text) - 1), 7):
         KIT.write_text(text[:length])
         with pytest.raises(FileUnusable, match="damaged"):
@@ -321,7 +323,8 @@ def test_cut_or_mistyped_kit_is_refused() -> None:
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-16-le", "cp1252"])
 def test_files_from_windows_and_keys_from_paper_work(encoding: str) -> None:
-    key, kit = Path("main-recovery.key").read_text().strip(), read_kit(KIT)
+    key = Path("main-recovery.key").read_text().strip()
+    kit = read_kit(KIT)
     KIT.write_text(KIT.read_text(), encoding, newline="\r\n")
     assert read_kit(KIT) == kit
     for typed_key in (

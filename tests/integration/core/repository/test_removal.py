@@ -54,7 +54,8 @@ def test_referenced_object_is_not_garbage(there: set[str], named: list[set[str]]
 @given(st.lists(st.tuples(names, st.integers(-5, 50)), min_size=1), st.integers(0, 60))
 def test_object_is_removable_only_after_full_grace_period(rounds: list[tuple[set[str], int]], grace: int) -> None:
     """Whatever the clock does: it may be set back."""
-    lists, now = [GarbageList(0, 0, {})], 1_000
+    lists = [GarbageList(0, 0, {})]
+    now = 1_000
     for found, passed in rounds:
         now += passed
         lists.append(build_next_garbage_list(lists[-1], found, now))
@@ -206,7 +207,8 @@ def _alone(address: str, prepare: Begin, start: Start) -> int:
     """Return how many operations one does when it is alone."""
     world = World(address, 7)
     prepare(world)
-    actor, done = start(world), 0
+    actor = start(world)
+    done = 0
     while not actor.done:
         actor.step()
         done += 1

@@ -22,7 +22,8 @@ SEEDS = range(1_000 if EXHAUSTIVE else 10)
     "storage_kind", ["directory", build_long_param("bucket"), build_long_param("encrypted bucket")]
 )
 def test_protected_snapshots_survive_and_garbage_is_removed(make_address: Callable[[], str]) -> None:
-    seeds, deltas = SEEDS[:1] if is_slow(make_address) and not EXHAUSTIVE else SEEDS, 0
+    seeds = SEEDS[:1] if is_slow(make_address) and not EXHAUSTIVE else SEEDS
+    deltas = 0
     for seed in seeds:
         address = make_address()
         try:

@@ -58,7 +58,8 @@ def repository(address: str, store: MemoryStore) -> Repository:
 
 def corrupt_object(repository: Repository, name: str) -> None:
     """Change one byte of an object in the storage. In a small pack it belongs to a frame, not to the index."""
-    objects, stored = repository.encrypted.inner if repository.encrypted else repository.objects, name
+    objects = repository.encrypted.inner if repository.encrypted else repository.objects
+    stored = name
     stored = repository.objects.to_stored_name(name)
     data = bytearray(objects.get(stored, 1 << 20))
     data[len(data) // 8] ^= 1
@@ -171,7 +172,8 @@ def test_repaired_object_is_locked_and_may_come_from_older_version(s3: S3Server)
 
 
 def test_repair_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    one, other = str(tmp_path / "one"), str(tmp_path / "other")
+    one = str(tmp_path / "one")
+    other = str(tmp_path / "other")
     take_snapshot(build_sample_store(pages=1), open_repository(one, create=True), "s1")
     assert run(["repository", "copy", one, other]) == 0
     next((tmp_path / "one").glob("packs/*/*")).unlink()

@@ -48,7 +48,8 @@ from tests.support.nodes.entries import Replica, alter, body, command, create, n
 from tests.support.nodes.restored import new_replica
 from tests.support.repository.archived import ArchivedReplica
 
-CLUSTERS, POSITIONS = range(6, 10), (*range(8), *range(1022, 1028))
+CLUSTERS = range(6, 10)
+POSITIONS = (*range(8), *range(1022, 1028))
 ALL_IDS = [(cluster, position) for cluster in CLUSTERS for position in POSITIONS]
 MEMBERS = {1: "127.0.0.1:1"}
 
@@ -64,7 +65,9 @@ def source(tmp_path: Path) -> Iterator[ArchivedReplica]:
 def choose_command(random: Random, build_steps: list[Command]) -> Command:
     """Return a command of any kind that changes data. Many of them fail, and must leave no trace."""
     name, other = random.choices(("people", "other", "filling"), (8, 1, 1), k=2)
-    class_name, cluster, position = random.choice("AB"), random.choice(CLUSTERS[:2]), random.choice(POSITIONS)
+    class_name = random.choice("AB")
+    cluster = random.choice(CLUSTERS[:2])
+    position = random.choice(POSITIONS)
     fields = {"k": str(random.randrange(4)), "text": "x" * random.choice((0, 10, 200))}
     changes = [
         [new_class(class_name)],
@@ -100,7 +103,8 @@ def choose_command(random: Random, build_steps: list[Command]) -> Command:
 
 def describe_store(replica: Replica) -> dict[str, Any]:
     """Return what a snapshot of a store would have, and the entries of its complete indexes."""
-    reader, rows = SnapshotReader(replica.state.store.engine), entries.dump_store(replica.state.store)
+    reader = SnapshotReader(replica.state.store.engine)
+    rows = entries.dump_store(replica.state.store)
     built = tuple(
         database.id.to_bytes(4) + index.id.to_bytes(4)
         for database in reader.list_databases()
@@ -142,7 +146,8 @@ def test_each_position_has_the_state_of_the_store(
         monkeypatch.setattr(f"{module}.SEGMENT_BYTES", 400)
     twin = Replica(tmp_path / "twin")
     list(twin.state.apply(source.replica.log))
-    snapshots, states = [source.back_up("s0")], dict[ChangePosition, dict[str, Any]]()
+    snapshots = [source.back_up("s0")]
+    states = dict[ChangePosition, dict[str, Any]]()
     build_steps: list[Command] = []
     for number in range(60):
         build_steps = build_steps or entries.sort_index(twin.state.store)
@@ -167,7 +172,8 @@ def test_each_position_has_the_state_of_the_store(
     for position, expected in states.items():
         check_point(RecoveryPoint(source.repository, choose_base(position), until=position), expected)
     for position in random.sample(sorted(states), 4 if seed else 1):
-        directory, base_id = tmp_path / str(position), choose_base(position).snapshot_id
+        directory = tmp_path / str(position)
+        base_id = choose_base(position).snapshot_id
         report = restore_node(directory, source.repository, base_id, 1, "c2", MEMBERS, until=position)
         assert require_identity(directory).ancestors[0].index == position.log_index - 1
         restored = new_replica(directory)
@@ -224,8 +230,10 @@ def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedRepl
         if proposed.HasField("publish_recovered") and cluster.calls["publish_recovered"] == 1:
             raise InterruptedError
 
-    snapshot, cluster = source.back_up("s1"), InProcessCluster(source.replica)
-    states, cluster.log.before_apply = dict[ChangePosition, dict[str, Any]](), note_state
+    snapshot = source.back_up("s1")
+    cluster = InProcessCluster(source.replica)
+    states = dict[ChangePosition, dict[str, Any]]()
+    cluster.log.before_apply = note_state
     before = source.apply_ok(write(entries.delete(6, 0)))
     with pytest.raises(InterruptedError):
         recover_whole(cluster, RecoveryPoint(source.repository, snapshot), replace=True)
@@ -249,7 +257,8 @@ def test_recovery_by_name_around_an_interrupted_replacement(source: ArchivedRepl
 
 def test_no_point_shows_a_discarded_merge(source: ArchivedReplica) -> None:
     """cockroachdb/cockroach#88042: the rows of a cancelled import came back."""
-    snapshot, hidden = source.back_up("s1"), db.RecordCluster(id=9, name="more", importing=True)
+    snapshot = source.back_up("s1")
+    hidden = db.RecordCluster(id=9, name="more", importing=True)
     commands = (
         alter(db.SchemaChange(create_cluster=hidden)),
         write(entries.fill(9, (1, 1, b"{}"))),
@@ -265,7 +274,8 @@ def test_no_point_shows_a_discarded_merge(source: ArchivedReplica) -> None:
 @pytest.mark.long
 def test_largest_write_passes_the_archive(source: ArchivedReplica) -> None:
     """meteor/meteor#14763: an event above the size of a message caused an endless loop."""
-    snapshot, text = source.back_up("s1"), "x" * (BATCH_BYTES // 4 - 30)
+    snapshot = source.back_up("s1")
+    text = "x" * (BATCH_BYTES // 4 - 30)
     until = source.apply_ok(*(write(*(create("A", text=text) for _ in range(4))) for _ in range(2)))
     source.write_file()
     check_point(RecoveryPoint(source.repository, snapshot, until=until), describe_store(source.replica))
@@ -273,7 +283,8 @@ def test_largest_write_passes_the_archive(source: ArchivedReplica) -> None:
 
 def archive_with_fault(source: ArchivedReplica, fault: Callable[[list[Change]], object]) -> ChangePosition:
     """Archive the changes as a faulty node would send them. The files themselves are in order."""
-    changes, until = source.replica.read_changes(source.end.position), source.replica.position
+    changes = source.replica.read_changes(source.end.position)
+    until = source.replica.position
     fault(changes)
     source.end = source.archive.append(source.end, changes, until, source.now_ms)
     return until
@@ -394,7 +405,8 @@ def test_missing_file_and_full_disk_stop_a_restore(
 def test_temporary_file_has_no_plain_text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     disk = io.BytesIO()
     monkeypatch.setattr(tempfile, "SpooledTemporaryFile", lambda *_, **__: disk)
-    file, body = SpillFile(tmp_path), b"secret" * 10
+    file = SpillFile(tmp_path)
+    body = b"secret" * 10
     extents = [file.append(body) for _ in range(2)]
     assert list(map(file.read, extents)) == [body, body]
     stored = disk.getvalue()

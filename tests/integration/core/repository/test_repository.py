@@ -148,7 +148,8 @@ def test_latest_fails_without_snapshots(address: str) -> None:
 
 
 def test_damaged_manifest_does_not_hide_others(address: str) -> None:
-    store, repository = build_sample_store(pages=1), open_repository(address, create=True)
+    store = build_sample_store(pages=1)
+    repository = open_repository(address, create=True)
     first, _ = take_snapshot(store, repository, "s1")
     take_snapshot(store, repository, "s2")
     name = "snapshots/s2.manifest"

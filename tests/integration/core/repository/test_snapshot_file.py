@@ -146,7 +146,8 @@ def test_random_access_to_a_damaged_file_is_right_or_refused(
 ) -> None:
     path = tmp_path / "file"
     save(point, path, passphrase)
-    original, expected = path.read_bytes(), read_everything(point)
+    original = path.read_bytes()
+    expected = read_everything(point)
 
     @given(st.integers(0, len(original)), st.integers(0, 8), st.binary(max_size=8))
     def check(place: int, removed: int, inserted: bytes) -> None:
@@ -212,7 +213,8 @@ def test_other_files_get_their_remedy(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("body", sample([b'{"a":"\xff"}', b"not JSON", b"[]", b'{"@class":5}'], 4))
 async def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, body: bytes) -> None:
-    store, repository = build_sample_store(pages=1, per_page=1), open_repository(tmp_path / "forged", create=True)
+    store = build_sample_store(pages=1, per_page=1)
+    repository = open_repository(tmp_path / "forged", create=True)
     store.put(1, 3, 0, body)
     save(RecoveryPoint(repository, take_snapshot(store, repository, "s1")[0]), path := tmp_path / "forged.snapshot")
     job = build_recovery_job(RecoverRequest(database="world"), "").SerializeToString()
@@ -224,7 +226,8 @@ async def test_recovery_refuses_a_file_with_an_invalid_document(tmp_path: Path, 
 
 
 def test_restore_refuses_an_invalid_database_name(tmp_path: Path) -> None:
-    store, repository = MemoryStore(), open_repository(tmp_path / "forged", create=True)
+    store = MemoryStore()
+    repository = open_repository(tmp_path / "forged", create=True)
     store.add_database(Database(name="../../hit", state=DATABASE_STATE_ONLINE))
     take_snapshot(store, repository, "s1")
     with pytest.raises(QuiesceError, match=r"\.\./hit"):

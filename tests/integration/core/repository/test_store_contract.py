@@ -123,7 +123,8 @@ def test_listing_has_only_its_folder(any_store: ObjectStore) -> None:
 
 @pytest.mark.long
 def test_long_listing_is_complete(any_address: str) -> None:
-    store, names = connect(any_address), [f"a/{number:04}" for number in range(1_010)]
+    store = connect(any_address)
+    names = [f"a/{number:04}" for number in range(1_010)]
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(lambda name: store.put_if_absent(name, b"x"), names))
     assert sorted(info.name for info in store.list_objects("a")) == names

@@ -152,7 +152,8 @@ def test_data_and_name_are_synced_in_order_before_return(
 ) -> None:
     store.put_if_absent("a/before", b"x")
     steps: list[str] = []
-    real_fsync, real_link = os.fsync, os.link
+    real_fsync = os.fsync
+    real_link = os.link
 
     def fsync(descriptor: int) -> None:
         steps.append("fsync " + Path(f"/proc/self/fd/{descriptor}").readlink().suffix)

@@ -33,14 +33,18 @@ def change(store: MemoryStore, random: Random) -> None:
 @pytest.mark.usefixtures("no_power_is_lost")
 @pytest.mark.parametrize("seed", range(20 if EXHAUSTIVE else 1))
 def test_each_snapshot_that_remains_restores_on_both_sites(tmp_path: Path, seed: int) -> None:
-    random, store, now_ms, key = Random(seed), build_sample_store(pages=3, per_page=8), clock_ms(), generate_key()
+    random = Random(seed)
+    store = build_sample_store(pages=3, per_page=8)
+    now_ms = clock_ms()
+    key = generate_key()
     create_repository(str(tmp_path / "second"), {"cluster": key}, 1)
     create_repository(str(tmp_path / "first"), {}, 1, compression="lz4")
     sites = [open_repository(tmp_path / "first"), open_repository(tmp_path / "second", key=key)]
     right: dict[str, Bodies] = {}
     for number in range(SNAPSHOTS):
         change(store, random)
-        snapshot_id, now_ms = f"s{number:03}", now_ms + DAY_MS
+        snapshot_id = f"s{number:03}"
+        now_ms = now_ms + DAY_MS
         take_snapshot(store, sites[0], snapshot_id)
         right[snapshot_id] = read_live_records(store)
         site, other = random.sample(sites, 2)

@@ -35,7 +35,8 @@ def repository(tmp_path: Path) -> Repository:
 @pytest.fixture
 def restored_logging() -> Iterator[None]:
     logger = logging.getLogger("quiesce")
-    handlers, level = logger.handlers, logger.level
+    handlers = logger.handlers
+    level = logger.level
     yield
     logger.handlers = handlers
     logger.setLevel(level)

@@ -496,7 +496,8 @@ async def test_a_stream_ends_if_its_caller_reads_nothing(monkeypatch: pytest.Mon
 async def test_a_stream_ends_if_its_user_loses_the_right_to_it(monkeypatch: pytest.MonkeyPatch, change: str) -> None:
     monkeypatch.setattr(access, "REAUTHORIZE_INTERVAL_S", 0.01)
     monkeypatch.setattr(access, "STREAM_GRACE_S", 0)
-    user, checks = User(name="ada", roles=[ROLE_READER]), 0
+    user = User(name="ada", roles=[ROLE_READER])
+    checks = 0
     if change == "more databases":
         user.databases[:] = ["shop"]
 

@@ -44,14 +44,13 @@ async def test_changed_certificate_files_are_used_only_if_they_match(
     directory = certificates / "node-2"
     certificate = DaemonCertificate(directory)
     connections = ConnectionPool(certificate.credentials)
-    first, token, context = (
-        connections.get_connection("a:1"),
-        certificate.get_signed_token(),
-        certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT),
-    )
+    first = connections.get_connection("a:1")
+    token = certificate.get_signed_token()
+    context = certificate.load_ssl_context(ssl.PROTOCOL_TLS_CLIENT)
     assert connections.get_connection("a:1") is first
     add_authority(certificates)
-    both, key = (certificates / "ca.crt").read_bytes(), (directory / "tls.key").read_bytes()
+    both = (certificates / "ca.crt").read_bytes()
+    key = (directory / "tls.key").read_bytes()
     # A copy has just begun.
     (directory / "ca.crt").write_bytes(b"")
     assert connections.get_connection("a:1") is first

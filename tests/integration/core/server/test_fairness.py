@@ -24,9 +24,11 @@ from quiesce_core.server.access import ALL_RIGHTS, Authorizer, Caller, get_requi
 from quiesce_core.server.server import RpcServer
 from quiesce_core.server.shares import OWN_WORK, PRINCIPAL, SOLE_USER, CallerClass, Principal
 
-CHECK, WATCH = "/grpc.health.v1.Health/Check", "/grpc.health.v1.Health/Watch"
+CHECK = "/grpc.health.v1.Health/Check"
+WATCH = "/grpc.health.v1.Health/Watch"
 REFLECTION = "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"
-GET, OPEN_VIEW = "/quiesce.v1.Records/Get", "/quiesce.v1.Records/OpenView"
+GET = "/quiesce.v1.Records/Get"
+OPEN_VIEW = "/quiesce.v1.Records/OpenView"
 CALLERS = {name: Caller.from_user(User(name=name, roles=[ROLE_DEVELOPER])) for name in ("ada", "bob")}
 CALLERS["daemon"] = Caller("daemon", ALL_RIGHTS)
 STRANGER = Principal.from_address("127.0.0.1")
@@ -37,7 +39,8 @@ class EndlessServer(grpc.GenericRpcHandler):
 
     def __init__(self, *, has_guard: bool = True) -> None:
         guard = Authorizer(lambda: b"")
-        guard.find_cached_user, guard.authenticate_user = lambda token, _: CALLERS.get(token), self._ask_cluster
+        guard.find_cached_user = lambda token, _: CALLERS.get(token)
+        guard.authenticate_user = self._ask_cluster
         self.rpc = RpcServer("127.0.0.1:0", lambda: None, lambda: guard if has_guard else None)
         self.rpc.grpc.add_generic_rpc_handlers([self])
         self.pools = {pool.name: pool for pool in self.rpc.admission}

@@ -125,7 +125,9 @@ async def nodes(
         members = nodes[0].members
         for node_id, node in enumerate(nodes, 1):
             members.members.add(node_id=node_id, address=f"127.0.0.1:{await node.server.start([])}")
-            node.members, node.leader, node.is_cut_off = members, replica, node_id == 2
+            node.members = members
+            node.leader = replica
+            node.is_cut_off = node_id == 2
         yield nodes
         for node in nodes:
             await node.server.stop(0)
@@ -158,7 +160,8 @@ async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplic
     assert (progress.token, progress.is_progress, progress.records) == (token_of(replica), True, [])
     start = token_of(replica)
     by_ada = write(create("Person", name="Ada"), update(PERSON, 0, body("Person", name="Bob")), statement_id=7)
-    by_ada.user, by_ada.time_ms = "ada", 50
+    by_ada.user = "ada"
+    by_ada.time_ms = 50
     replica.apply_ok(new_database("other"), by_ada, write(delete(PERSON, 1)), alter(new_class("City")))
     first, second, third = await take(client.database("people").watch(after=str(start)), 3)
     assert (first.user, first.statement_id, first.time.timestamp(), first.token.position.number) == ("ada", 7, 0.05, 1)
@@ -173,7 +176,8 @@ async def test_watch_has_the_transactions_of_its_database(replica: LoggingReplic
 
 async def test_resume_from_each_token_loses_nothing(replica: LoggingReplica, client: DaemonClient) -> None:
     """etcd#15220: progress was out of step with events."""
-    events, seen = client.database("people").watch(after=token_of(replica), progress=True), []
+    events = client.database("people").watch(after=token_of(replica), progress=True)
+    seen = []
     for pair in ("ab", "cd"):
         # Each of these writes fills an answer, so an answer ends in the middle of a log entry.
         replica.apply_ok(*(write(create("Person", name=name, text="x" * 600_000)) for name in pair), new_database(pair))
@@ -210,7 +214,8 @@ async def test_watch_survives_a_drain_and_moves_to_a_node_that_is_behind(
     assert names_in(await take(events, 1)) == ["a"]
     assert nodes[1].replica.position < replica.position
     # The first node now learns of nothing more.
-    nodes[0].is_cut_off, nodes[1].is_cut_off = True, False
+    nodes[0].is_cut_off = True
+    nodes[1].is_cut_off = False
     nodes[1].leader = nodes[1].replica
     nodes[1].replica.state.apply(replica.log)
     nodes[1].replica.apply_ok(write(create("Person", name="b")))
@@ -223,14 +228,16 @@ async def test_node_catches_up_before_it_continues_a_watch(
     replica.apply_ok(write(create("Person", name="a")))
     token = token_of(replica)
     replica.apply_ok(write(create("Person", name="b")))
-    nodes[0].is_cut_off, nodes[1].is_cut_off = True, False
+    nodes[0].is_cut_off = True
+    nodes[1].is_cut_off = False
     assert names_in(await take(client.database("people").watch(after=token), 1)) == ["b"]
 
 
 @pytest.mark.long
 async def test_largest_write_passes_in_fragments(replica: LoggingReplica, client: DaemonClient) -> None:
     """meteor#14763: an event above the size of a message caused an endless loop."""
-    start, blobs = token_of(replica), [bytes([n]) * RECORD_BYTES for n in range(BATCH_BYTES // RECORD_BYTES)]
+    start = token_of(replica)
+    blobs = [bytes([n]) * RECORD_BYTES for n in range(BATCH_BYTES // RECORD_BYTES)]
     replica.apply_ok(write(*(create_in(3, blob, BLOB) for blob in blobs)), write(create("Person", name="next")))
     large, small = await take(client.database("people").watch(after=start), 2)
     assert [changed.record and changed.record.body for changed in large.records] == blobs
@@ -293,7 +300,9 @@ async def test_wrong_watches_get_typed_errors(replica: LoggingReplica, client: D
 async def test_watches_are_limited_and_end_with_their_node(
     replica: LoggingReplica, nodes: list[WatchedNode], cause: str
 ) -> None:
-    service, request, calls = nodes[0].service, WatchRequest(database="people"), [FakeCallContext(), FakeCallContext()]
+    service = nodes[0].service
+    request = WatchRequest(database="people")
+    calls = [FakeCallContext(), FakeCallContext()]
     watch = asyncio.create_task(service.Watch(request, calls[0]))
     await calls[0].answered.wait()
     with raises_error(reasons.node_overloaded):

@@ -260,7 +260,9 @@ def test_scan_targets_order_limit_and_resume():
 
 
 async def test_a_stream_waits_for_its_caller_and_closes_the_view():
-    view, context, made = FakeView({}), FakeContext(), []
+    view = FakeView({})
+    context = FakeContext()
+    made = []
     context.hold = asyncio.Event()
 
     def messages():
@@ -279,9 +281,12 @@ async def test_a_stream_waits_for_its_caller_and_closes_the_view():
 
 
 async def test_a_cancelled_stream_closes_the_view_only_when_no_thread_is_in_it():
-    view, context, closed_inside = FakeView({}), FakeContext(), []
+    view = FakeView({})
+    context = FakeContext()
+    closed_inside = []
 
-    entered, may_return = threading.Event(), threading.Event()
+    entered = threading.Event()
+    may_return = threading.Event()
 
     def messages():
         entered.set()
@@ -345,7 +350,8 @@ async def test_node_awaiting_restore(tmp_path):
     node_restore_pb2_grpc.add_NodeRestoreServicer_to_server(service, server.grpc)
     await start_rejecting_server(server, lambda: reasons.awaiting_restore(node_id=2))
     async with open_channel(f"127.0.0.1:{port}") as channel:
-        node, records = node_pb2_grpc.NodeStub(channel), records_pb2_grpc.RecordsStub(channel)
+        node = node_pb2_grpc.NodeStub(channel)
+        records = records_pb2_grpc.RecordsStub(channel)
         restore = node_restore_pb2_grpc.NodeRestoreStub(channel)
         assert (await node.GetStatus(node_pb2.GetStatusRequest())).serving == node_pb2.SERVING_STATE_AWAITING_RESTORE
         for call in (

@@ -32,7 +32,8 @@ from tests.support.nodes.records_node import FakeCallContext, FakeRecordsNode, I
 from tests.support.sampling import EXHAUSTIVE
 from tests.support.virtual_time import JumpingLoop
 
-NAME, CLASSES = "people", "ABC"
+NAME = "people"
+CLASSES = "ABC"
 KINDS = {*db.SchemaChange.DESCRIPTOR.fields_by_name, "drop_database", "publish_recovered"}
 
 
@@ -41,7 +42,9 @@ class StoreClient:
 
     def __init__(self, replica: LoggingReplica, loop: asyncio.AbstractEventLoop) -> None:
         node = FakeRecordsNode(replica, InlineExecutor())
-        self._replica, self._loop, self._cluster_id = replica, loop, node.calls.cluster_id
+        self._replica = replica
+        self._loop = loop
+        self._cluster_id = node.calls.cluster_id
         self._service: Any = ChangesService(
             node.calls, AsyncMock(), replica.state, Mock(), node.scheduler, get_limit_bytes=Mock(), stall_s=60
         )
@@ -85,7 +88,8 @@ class StoreClient:
 
 
 def draw_schema_change(rng: random.Random, database: db.Database) -> db.SchemaChange:
-    name, parents = rng.choice(CLASSES), rng.sample(CLASSES, rng.randrange(2))
+    name = rng.choice(CLASSES)
+    parents = rng.sample(CLASSES, rng.randrange(2))
     cluster = rng.choice([*(cluster.name for cluster in database.clusters if cluster.id > 5), "none"])
     owned = [cluster_id for entry in database.classes if entry.name == name for cluster_id in entry.cluster_ids]
     altered = {"name": name, "super_classes": parents, "cluster_ids": owned[rng.randrange(2) :]}
@@ -111,7 +115,8 @@ def draw_schema_change(rng: random.Random, database: db.Database) -> db.SchemaCh
 
 def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID, Record]) -> list[Command]:
     """Return commands, many of which the node refuses."""
-    schema, number = replica.state.store.state.databases.get(NAME), replica.position.log_index
+    schema = replica.state.store.state.databases.get(NAME)
+    number = replica.position.log_index
     if schema is None:
         return [entries.new_database(importing=rng.random() < 0.5)]
     if schema.importing:
@@ -134,19 +139,22 @@ def draw_commands(rng: random.Random, replica: LoggingReplica, records: dict[RID
 
 def test_example_of_the_guide_keeps_a_right_copy(tmp_path: Path) -> None:
     follow = load_watch_example()
-    rng, applied_kinds = random.Random(1), Counter[str | None]()
+    rng = random.Random(1)
+    applied_kinds = Counter[str | None]()
     with (
         contextlib.closing((replica := LoggingReplica(tmp_path)).state),
         asyncio.Runner(loop_factory=JumpingLoop) as runner,
     ):
         client = StoreClient(replica, runner.get_loop())
-        copies, model = follow(client), {replica.position: client.read_records()}
+        copies = follow(client)
+        model = {replica.position: client.read_records()}
         classes = client.read_classes()
         for step in range(5_000):
             if not EXHAUSTIVE and step >= 1_000 and applied_kinds.keys() >= KINDS:
                 break
             for command in draw_commands(rng, replica, model[replica.position]):
-                before, classes_before = replica.position, classes
+                before = replica.position
+                classes_before = classes
                 if not replica(command)[0].HasField("failure"):
                     classes = client.read_classes()
                 model[replica.position] = client.read_records()

@@ -34,7 +34,9 @@ class Node:
     """A store with 3 MiB in the database `junk`, between two small ones, and its compactor."""
 
     def __init__(self, directory: Path) -> None:
-        self.data, self.replica, self.free_bytes = DataDirectory(directory), Replica(directory), 10 * RESERVE
+        self.data = DataDirectory(directory)
+        self.replica = Replica(directory)
+        self.free_bytes = 10 * RESERVE
         self.scans: dict[Any, float] = {}
         for name, count in (("first", 1), ("junk", 30), ("last", 1)):
             blobs = [create_blob(os.urandom(MEBIBYTE // 10), cluster=20) for _ in range(count)]
@@ -191,10 +193,8 @@ def test_compactions_pause_while_they_do_not_fit(node: Node) -> None:
 
 
 def test_estimate_is_the_largest_step() -> None:
-    level_0, base = (
-        [Table(0, 1, b"a", b"z"), Table(0, 2, b"m", b"n")],
-        [Table(5, 4, b"a", b"f"), Table(5, 8, b"g", b"z")],
-    )
+    level_0 = [Table(0, 1, b"a", b"z"), Table(0, 2, b"m", b"n")]
+    base = [Table(5, 4, b"a", b"f"), Table(5, 8, b"g", b"z")]
     last = [Table(6, 100, b"a", b"c"), Table(6, 200, b"d", b"g"), Table(6, 400, b"h", b"k"), Table(6, 800, b"l", b"z")]
     assert estimate_compaction_bytes(level_0 + base, 5) == 15
     assert estimate_compaction_bytes(level_0 + base + last, 5) == 1408

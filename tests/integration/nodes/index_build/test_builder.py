@@ -81,7 +81,8 @@ async def test_failed_build_does_not_stop_the_next_one(leader: Leader) -> None:
 @pytest.mark.parametrize("stays_leader", [True, False])
 async def test_lost_step_is_repeated(leader: Leader, stays_leader: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     def lose_step() -> None:
-        leader.fault, leader.is_leader = lambda: None, stays_leader
+        leader.fault = lambda: None
+        leader.is_leader = stays_leader
         asyncio.get_running_loop().call_later(0, setattr, leader, "is_leader", True)
         raise OutcomeUnknown(detail="no answer")
 

@@ -84,7 +84,8 @@ def plain(source: ArchivedReplica, tmp_path: Path) -> Archive:
 
 def restore(repository: Repository, capsys: Capture, target: str = "end") -> tuple[dict[str, Account], Any]:
     """Return the restored accounts, and the warnings. The dry run must announce the same."""
-    data, results = Path(repository.location).parent / "new", []
+    data = Path(repository.location).parent / "new"
+    results = []
     arguments = ["restore", f"--at={target}", f"--repository={repository.location}", f"--data={data}", "--output=json"]
     for options in (["--dry-run"], ["--nodes=1"]):
         assert run([*arguments, *options]) == 0
@@ -107,7 +108,8 @@ def test_encrypted_copy_restores_the_last_users(source: ArchivedReplica, tmp_pat
 
 def test_earlier_time_gives_the_users_of_that_time(source: ArchivedReplica, capsys: Capture) -> None:
     change_user(source, "created")
-    expected, time_ms = get_accounts(source), source.now_ms
+    expected = get_accounts(source)
+    time_ms = source.now_ms
     change_user(source, "created", delete=True)
     source.write_file()
     accounts, [warning] = restore(source.repository, capsys, format_exact_time(time_ms))

@@ -190,7 +190,8 @@ def test_workers_give_the_same_store_or_an_error(
 ) -> None:
     monkeypatch.setattr(node_module, "BYTES_PER_WORKER", 1)
     monkeypatch.setattr("quiesce_node.store.loader.MIN_TABLE_BYTES", 1)
-    start_process, processes = subprocess.Popen, []
+    start_process = subprocess.Popen
+    processes = []
 
     def record_process(*arguments: Any, **options: Any) -> subprocess.Popen[bytes]:
         processes.append(start_process(*arguments, **options))

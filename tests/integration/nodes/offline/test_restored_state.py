@@ -174,7 +174,8 @@ def test_an_index_that_cannot_be_built_is_named_with_its_option(
 ) -> None:
     take_over_dictionary_keys(people)
     index = new_index("A", "name")
-    index.create_index.name, index.create_index.nulls_ignored = "it's $A/name", True
+    index.create_index.name = "it's $A/name"
+    index.create_index.nulls_ignored = True
     people.apply_ok(alter(index))
     people.write(create("A", name="a"), create("A", name="b"))
     # No write is accepted that does this. An older version with other rules for keys can leave such records.

@@ -130,7 +130,8 @@ def test_a_partial_snapshot_has_no_users(replica: Replica, encrypted: Repository
 def test_only_an_encrypted_copy_keeps_the_users(
     replica: Replica, encrypted: Repository, plain: Repository, tmp_path: Path
 ) -> None:
-    manifest, second = back_up(replica, encrypted, "s1"), create_encrypted_repository(tmp_path / "second")
+    manifest = back_up(replica, encrypted, "s1")
+    second = create_encrypted_repository(tmp_path / "second")
     for target in (plain, second):
         assert copy_first_snapshot(encrypted, target)
         assert not copy_first_snapshot(encrypted, target)
@@ -174,7 +175,8 @@ def test_a_user_table_is_collected_after_its_last_snapshot(replica: Replica, enc
 def test_a_damaged_user_table_is_found_and_repaired(
     replica: Replica, encrypted: Repository, tmp_path: Path, capsys: Capture, is_missing: bool
 ) -> None:
-    manifest, second = back_up(replica, encrypted, "s1"), create_encrypted_repository(tmp_path / "second")
+    manifest = back_up(replica, encrypted, "s1")
+    second = create_encrypted_repository(tmp_path / "second")
     copy_first_snapshot(encrypted, second)
     [path] = list_user_tables(encrypted)
     data = path.read_bytes()
@@ -199,7 +201,8 @@ def test_a_damaged_user_table_is_found_and_repaired(
 
 
 def test_users_survive_a_rotation_of_keys(replica: Replica, encrypted: Repository) -> None:
-    manifest, new_key = back_up(replica, encrypted, "s1"), generate_key()
+    manifest = back_up(replica, encrypted, "s1")
+    new_key = generate_key()
     assert encrypted.encrypted is not None
     rotate_keys(encrypted.encrypted, encrypted.id, {"new": new_key}, 2)
     rotated = open_repository(encrypted.location, key=new_key)

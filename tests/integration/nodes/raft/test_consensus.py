@@ -240,7 +240,8 @@ async def test_a_node_whose_state_machine_hangs_makes_no_progress(tmp_path):
     async with RaftGroup(tmp_path, size=1) as group:
         node = await group.leader()
         await asyncio.wait_for(node.consensus.await_progress(), 10)
-        entered, released = threading.Event(), threading.Event()
+        entered = threading.Event()
+        released = threading.Event()
         node.state.gate = lambda: (entered.set(), released.wait())
         write = asyncio.create_task(node.consensus.propose(command("a"), timeout_s=20))
         assert await asyncio.to_thread(entered.wait, 10)

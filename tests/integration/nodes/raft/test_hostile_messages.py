@@ -28,7 +28,8 @@ from tests.support.sampling import examples
 
 HEARTBEAT = 8
 MAX_TERMS = 1 << 30
-ROUNDS, MESSAGES = examples(200), 120
+ROUNDS = examples(200)
+MESSAGES = 120
 
 
 # --- random messages to cores
@@ -47,7 +48,8 @@ def fuzz(seed: int) -> None:
         if to in VOTERS and not harmless and rng.random() < 0.3:
             one.campaign()
         for _ in range(MESSAGES):
-            before, kept = one.status(), read_committed_entries(one)
+            before = one.status()
+            kept = read_committed_entries(one)
             sender = rng.choice(senders)
             batch = [generate_message(rng, one, sender, to) for _ in range(rng.choice([1, 1, 4]))]
             one.step(sender, batch)
@@ -107,7 +109,8 @@ async def test_impossible_commit_index_does_not_crash_node(tmp_path: Path) -> No
 
 async def acknowledged(node: RaftMember, *, by: RaftMember) -> GetAcknowledgedResponse:
     caller = PeerHello(cluster_id=CLUSTER_ID, from_node_id=by.id)
-    method, request = PeerHello.METHOD_GET_ACKNOWLEDGED, GetAcknowledgedRequest()
+    method = PeerHello.METHOD_GET_ACKNOWLEDGED
+    request = GetAcknowledgedRequest()
     return await call_peer(node.id, node.server.address, method, caller, request, GetAcknowledgedResponse, timeout_s=10)
 
 

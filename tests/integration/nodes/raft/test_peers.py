@@ -30,7 +30,8 @@ class StalledPeer:
 
 async def test_link_reconnects_to_stalled_peer(monkeypatch):
     monkeypatch.setattr("quiesce_node.raft.peers.WRITE_TIMEOUT_S", 0.3)
-    peer, lost = StalledPeer(), []
+    peer = StalledPeer()
+    lost = []
     address = free_address(2)
     server = PeerServer(2, to_internal_address(address))
     await server.start()

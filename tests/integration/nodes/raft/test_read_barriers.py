@@ -119,7 +119,8 @@ async def test_at_most_two_barriers_are_active(recorder: BarrierRecorder):
 
 
 async def test_cancelled_reader_does_not_affect_others(recorder: BarrierRecorder):
-    patient, cancelled = recorder.read(), recorder.read()
+    patient = recorder.read()
+    cancelled = recorder.read()
     with pytest.raises(DeadlineExceeded):
         await recorder.read(timeout_s=0.01)
     cancelled.cancel()

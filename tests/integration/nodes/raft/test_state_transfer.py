@@ -23,7 +23,8 @@ from tests.support.nodes.raft_group import DictStateMachine, RaftGroup, command
 
 KIB = 1024
 LATE = 3
-TABLE, TABLES = 100 * KIB, 15
+TABLE = 100 * KIB
+TABLES = 15
 OPTIONS = {
     # On a busy machine too, one leader for the whole test.
     "election_ticks": 100,
@@ -169,7 +170,8 @@ class StallingThrottle:
     def reserve_bytes(self, size_bytes: int) -> float:
         rounds = len(self.logged.of("checkpoint superseded")) + 1
         if rounds > self.rounds:
-            self.rounds, self.left = rounds, 5 * TABLE
+            self.rounds = rounds
+            self.left = 5 * TABLE
         self.left -= size_bytes
         return 0.0 if self.left > 0 or rounds > 2 else 60.0
 
@@ -319,7 +321,8 @@ async def test_log_is_retained_for_slow_follower_up_to_limit(tmp_path):
         slow = next(node for node in group.nodes.values() if node is not leader)
         released = threading.Event()
         slow.state.gate = released.wait
-        sizes, behind = [], []
+        sizes = []
+        behind = []
         for number in range(250):
             await leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=20)
             sizes.append(leader.consensus.get_status().log_bytes)
@@ -340,7 +343,8 @@ async def test_leader_with_stalled_store_respects_log_limit(tmp_path):
         leader = await group.leader()
         released = threading.Event()
         leader.state.gate = released.wait
-        tasks, sizes = [], []
+        tasks = []
+        sizes = []
         for number in range(250):
             propose = leader.consensus.propose(command(f"k{number % 20}", 1000), timeout_s=30)
             tasks.append(asyncio.create_task(propose))

@@ -55,8 +55,10 @@ def test_frames_do_not_depend_on_how_the_network_splits_them(payloads: list[byte
         reader.feed_eof()
 
     async def read() -> list[tuple[int, bytes]]:
-        reader, found = asyncio.StreamReader(), list[tuple[int, bytes]]()
-        frames, feeding = FrameReader(reader), asyncio.create_task(feed(reader))
+        reader = asyncio.StreamReader()
+        found = list[tuple[int, bytes]]()
+        frames = FrameReader(reader)
+        feeding = asyncio.create_task(feed(reader))
         with suppress(EOFError):
             while True:
                 found.append(await frames.read_frame())

@@ -81,7 +81,8 @@ def test_scrub_finds_what_the_check_finds(node: Path, tmp_path: Path, alter: Cal
 @given(st.lists(COMMANDS, min_size=10, max_size=30), st.integers(1, 12))
 def test_changes_between_steps_are_no_damage(commands: list[Command], steps_per_command: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        replica, position = Replica(Path(directory)), ScrubPosition()
+        replica = Replica(Path(directory))
+        position = ScrubPosition()
         with contextlib.closing(replica.state):
             for command in (*prelude(), *commands):
                 replica(command)
@@ -93,13 +94,15 @@ def test_changes_between_steps_are_no_damage(commands: list[Command], steps_per_
 
 
 def test_record_that_will_fail_the_build_of_an_index_is_no_damage(tmp_path: Path) -> None:
-    replica, fields = Replica(tmp_path), [IndexField(name="age", key_type="INTEGER")]
+    replica = Replica(tmp_path)
+    fields = [IndexField(name="age", key_type="INTEGER")]
     with contextlib.closing(replica.state):
         replica.apply_ok(entries.new_database(), entries.alter(entries.new_class("Person")))
         replica.write(entries.create("Person", name="a", age="unknown"))
         replica.apply_ok(entries.alter_in_steps(entries.new_index("Person", "age", fields=fields)))
         replica.apply_ok(entries.alter(entries.new_index("Person", "name")))
-        engine, findings = replica.state.store.engine, Findings()
+        engine = replica.state.store.engine
+        findings = Findings()
         assert run_pass(engine)[-1] == ScrubReport(None)
         check = ContentCheck(engine, replica.state.store.state, "store", findings, lambda _: None)
         for family in (META, PAGES, RECORDS, INDEXES):
@@ -113,12 +116,14 @@ def test_record_that_will_fail_the_build_of_an_index_is_no_damage(tmp_path: Path
 
 
 def test_record_with_many_keys_is_not_read_for_each_of_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    replica, fields = Replica(tmp_path), [IndexField(name="tags", key_type="STRING", by=IndexField.BY_ITEM)]
+    replica = Replica(tmp_path)
+    fields = [IndexField(name="tags", key_type="STRING", by=IndexField.BY_ITEM)]
     with contextlib.closing(replica.state):
         index = entries.new_index("Person", "tags", fields=fields)
         replica.apply_ok(entries.new_database(), entries.alter(entries.new_class("Person"), index))
         replica.write(*(entries.create("Person", tags=[f"{tag}{name}" for tag in range(100)]) for name in "ab"))
-        engine, families = replica.state.store.engine, list[str]()
+        engine = replica.state.store.engine
+        families = list[str]()
 
         def count_reads(family: str, key: bytes) -> bytes | None:
             families.append(family)
@@ -136,7 +141,8 @@ def test_record_with_many_keys_is_not_read_for_each_of_them(tmp_path: Path, monk
 
 @given(st.lists(st.integers(0, PERIOD_MS // 2), min_size=2, max_size=6))
 def test_passes_of_half_a_period_leave_no_key_unread_for_a_period(durations_ms: list[int]) -> None:
-    progress, now_ms = ScrubProgress("store", DAY_MS), DAY_MS
+    progress = ScrubProgress("store", DAY_MS)
+    now_ms = DAY_MS
     for duration_ms in durations_ms:
         began_ms = progress.started_ms or progress.checked_from_ms
         now_ms = max(now_ms, began_ms + PERIOD_MS // 2)
@@ -164,7 +170,8 @@ class ScrubbedNode:
     """A real store with real workers. The test sets the clock and the free space."""
 
     def __init__(self, directory: Path) -> None:
-        self.replica, self.data = Replica(directory), DataDirectory(directory)
+        self.replica = Replica(directory)
+        self.data = DataDirectory(directory)
         add_people(self.replica, 30)
         self.watermark = Watermark(lambda: 1 << 40, 1 << 20)
         self.now_ms = 100 * DAY_MS
@@ -223,7 +230,8 @@ async def test_scrub_yields_then_finds_damage_and_remembers_it(scrubbed: Scrubbe
     async with scrubbed.start() as scrubber:
         assert scrubber.get_status().deadline_ms == deadline_ms, "a restart must not move the deadline"
         # Backups that never end must not keep it from its deadline. A disk that needs its space does.
-        scrubbed.now_ms, scrubbed.watermark.free = deadline_ms - DAY_MS, 1 << 20
+        scrubbed.now_ms = deadline_ms - DAY_MS
+        scrubbed.watermark.free = 1 << 20
         await async_until(lambda: "free space" in scrubber.get_status().obstacle)
         assert not scrubbed.data.scrub_checkpoint.exists()
         scrubbed.watermark.measure_free_space()
@@ -242,7 +250,8 @@ async def test_pass_ends_although_the_node_restarts_after_each_step(
     scrubbed: ScrubbedNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(scheduler, "STEP_S", 0)
-    path, restarts = scrubbed.data.scrub / "progress", 0
+    path = scrubbed.data.scrub / "progress"
+    restarts = 0
     async with scrubbed.start():
         scrubbed.now_ms += DAY_MS
     while b'"completed_ms":0' in (saved := path.read_bytes()):
@@ -317,7 +326,9 @@ def test_lack_of_file_descriptors_is_no_damage(scrubbed: ScrubbedNode, tmp_path:
         scrubbed.replica.write(entries.create("Person"))
         engine.flush()
     scrubbed.replica.state.create_checkpoint(tmp_path / "checkpoint", durable=False)
-    limits, failed_operations, report = resource.getrlimit(resource.RLIMIT_NOFILE), set[str](), None
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    failed_operations = set[str]()
+    report = None
     for limit in range(limits[0]):
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, limits[1]))
         try:

@@ -128,7 +128,8 @@ def test_restart_inside_a_file_continues(primary: ArchivedReplica, standby: Stan
 def test_large_change_needs_all_its_parts(primary: ArchivedReplica, standby: StandbyReplica) -> None:
     primary.apply_ok(write(create("A", k="b")))
     request = build_request(standby)
-    part, request.data = request.data[:20], request.data[20:]
+    part = request.data[:20]
+    request.data = request.data[20:]
     request.parts.append(compute_digest(part))
     standby.apply_refused(command(apply_changes=request))
     standby.apply_ok(command(apply_changes=ApplyChangesRequest(after=request.after, data=part)))
@@ -263,7 +264,8 @@ def test_replaced_file_stops_the_standby(primary: ArchivedReplica, standby: Stan
 
 def test_lost_and_pruned_files_are_not_the_end(primary: ArchivedReplica, standby: StandbyReplica) -> None:
     """benbjohnson/litestream#1515."""
-    objects, archive = primary.repository.objects, primary.archive
+    objects = primary.repository.objects
+    archive = primary.archive
     primary.write_file()
     objects.delete(archive.format_name(primary.end.number))
     with pytest.raises(DamagedObject, match="missing"):

@@ -382,7 +382,8 @@ def test_crash_during_install_leaves_old_or_new_state(tmp_path: Path, monkeypatc
         follower.apply_ok(new_database("old"))
         sent = tmp_path / f"sent-{number}"
         leader.state.create_checkpoint(sent)
-        real, calls = getattr(durable_files, step), 0
+        real = getattr(durable_files, step)
+        calls = 0
 
         def die(*args: object, real: object = real, number: int = number) -> None:
             nonlocal calls

@@ -125,7 +125,8 @@ def test_get_keeps_order_and_reports_missing_ids(people: Replica) -> None:
     ids = [RecordId(cluster=c, position=p) for c, p in ((6, 2), (6, 9), (6, 0), (70_000, 0))]
     with people.state.store.open_view() as view:
         response = view.get("people", ids)
-        records, missing = response.records, response.missing
+        records = response.records
+        missing = response.missing
     assert [r.position for r in records] == [2, 0]
     assert missing == [ids[1], ids[3]]
 
@@ -366,7 +367,8 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     people.write(create("Employee", name="boss"), create_in(3, b"\x00", 2))
     people.apply_ok(write(*[delete(6, n) for n in range(1024, 2048)], update_of(0)))
     people.state.create_checkpoint(tmp_path / "cp")
-    index, term = people.state.applied[0] + 1_000_000_000, 9
+    index = people.state.applied[0] + 1_000_000_000
+    term = 9
     loader = StoreLoader(tmp_path / "new" / "store")
     told: list[int] = []
     with CheckpointReader(tmp_path / "cp") as reader:
@@ -380,7 +382,8 @@ def test_loaded_store_equals_applied_store(people: Replica, tmp_path: Path) -> N
     assert entries == told[-1] == 2 * (2500 - 1024 + 1)
     loaded = Replica(tmp_path / "new")
     assert loaded.state.applied == (index, term)
-    old, new = dump_store(people.state.store), dump_store(loaded.state.store)
+    old = dump_store(people.state.store)
+    new = dump_store(loaded.state.store)
     # Pages: those with no record are not loaded; all are as new as the restore.
     assert [key for key, _ in new[PAGES]] == [key for key, _ in old[PAGES] if key[-1] != 1]
     assert {value for _, value in new.pop(PAGES)} == {keys.STAMP.pack(index)}
@@ -438,8 +441,10 @@ def test_appends_beside_another_writer_are_rewritten_few_times(tmp_path: Path) -
     def read_written_bytes() -> int:
         return int(Path("/proc/self/io").read_text().partition("wchar:")[2].split()[0])
 
-    engine, value = Engine(tmp_path), random.Random(1).randbytes(MEBIBYTE)
-    values, written_before = 600, read_written_bytes()
+    engine = Engine(tmp_path)
+    value = random.Random(1).randbytes(MEBIBYTE)
+    values = 600
+    written_before = read_written_bytes()
     for position in range(values):
         batch = engine.create_batch()
         engine.add_changes(batch, {RECORDS: {keys.RECORD.pack(1, 1, 0): b"", keys.RECORD.pack(2, 1, position): value}})

@@ -53,7 +53,8 @@ def test_more_than_a_thousand_packs_are_reused(repository: Repository, monkeypat
 
 
 def test_bucket_does_not_send_back_the_packs_of_the_same_job(address: str) -> None:
-    repository, store = open_repository(address, create=True), build_sample_store()
+    repository = open_repository(address, create=True)
+    store = build_sample_store()
     take_snapshot(store, repository, "s1", publish=False, writer_id="job")
     _, same_job = take_snapshot(store, repository, "s2", writer_id="job", publish=False)
     _, other_job = take_snapshot(store, repository, "s3")
@@ -74,7 +75,8 @@ def test_full_backup_reuses_only_its_own_packs(repository: Repository) -> None:
 
 
 def test_packs_of_a_long_backup_are_never_listed(repository: Repository) -> None:
-    store, now_ms = build_sample_store(), clock_ms()
+    store = build_sample_store()
+    now_ms = clock_ms()
     lease = WriterLease(repository, "job", lambda: now_ms)
     take_snapshot(store, repository, "s1", publish=False, writer_id="job")
     age_all_files(repository)
@@ -101,7 +103,8 @@ def test_packs_of_a_failed_job_are_not_listed_while_the_next_job_runs(repository
 
 
 def test_job_takes_back_its_packs_after_its_lease_has_expired(repository: Repository) -> None:
-    store, started_ms = build_sample_store(), clock_ms()
+    store = build_sample_store()
+    started_ms = clock_ms()
     take_snapshot(store, repository, "s1", publish=False, writer_id="job")
     later_ms = started_ms + 2 * DAY_MS
     collect_garbage(repository, later_ms)

@@ -80,7 +80,8 @@ def test_only_worker_waiting_for_cpu_is_starved(
 def test_a_worker_pauses_while_clients_want_the_processors(
     monkeypatch: pytest.MonkeyPatch, scheduler: int, serves: bool, ran_s: float, waited_s: float, must_pause: bool
 ) -> None:
-    now, pauses = 100.0, list[float]()
+    now = 100.0
+    pauses = list[float]()
     times = (5 * 10**9, 7 * 10**9)
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
     monkeypatch.setattr(priority.time, "sleep", pauses.append)
@@ -101,7 +102,8 @@ def test_a_worker_pauses_while_clients_want_the_processors(
 
 
 def test_the_time_before_clients_arrive_causes_no_pause(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_s, pauses = 100, list[float]()
+    now_s = 100
+    pauses = list[float]()
     monkeypatch.setattr(priority.time, "monotonic", lambda: now_s)
     monkeypatch.setattr(priority.time, "sleep", pauses.append)
     monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: os.SCHED_IDLE)
@@ -115,7 +117,8 @@ def test_the_time_before_clients_arrive_causes_no_pause(monkeypatch: pytest.Monk
 
 
 def test_worker_pauses_only_after_its_drain_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_s, pauses = 100, list[float]()
+    now_s = 100
+    pauses = list[float]()
     monkeypatch.setattr(priority.time, "monotonic", lambda: now_s)
     monkeypatch.setattr(priority.time, "sleep", pauses.append)
     monkeypatch.setattr(priority.os, "sched_getscheduler", lambda _: os.SCHED_IDLE)
@@ -149,7 +152,8 @@ def test_only_a_drained_node_gives_all_cores_to_its_worker(
 ) -> None:
     monkeypatch.setattr(priority, "count_usable_cores", lambda: 6)
     throttle = YieldingThrottle(0)
-    throttle.is_drained, throttle.has_clients = is_drained, has_clients
+    throttle.is_drained = is_drained
+    throttle.has_clients = has_clients
     assert throttle.choose_cores() == cores
 
 
@@ -160,7 +164,8 @@ def test_times_of_a_worker_include_its_children() -> None:
 
 def test_a_thread_that_ends_does_not_prevent_the_pause(monkeypatch: pytest.MonkeyPatch) -> None:
     """Threads of requests end during a backup. The sum of all times then fell, and the pause was negative."""
-    now, pauses = 100.0, list[float]()
+    now = 100.0
+    pauses = list[float]()
     times_ns = {1: (5 * 10**9, 7 * 10**9), 2: (10**9, 0)}
     monkeypatch.setattr(priority.time, "monotonic", lambda: now)
     monkeypatch.setattr(priority.time, "sleep", pauses.append)

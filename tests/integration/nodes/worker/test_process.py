@@ -44,7 +44,8 @@ from tests.support.repository.verification import verify_snapshot
 _RECORDS = 3000
 _DEADLINE_S = 60.0
 # At the slow rate, the first page of records alone takes minutes.
-FAST, SLOW = WorkerOrder(0, has_clients=False), WorkerOrder(1_000, has_clients=False)
+FAST = WorkerOrder(0, has_clients=False)
+SLOW = WorkerOrder(1_000, has_clients=False)
 WRONG_POSITION = ManifestPosition(3, 999, 5, 7)
 
 
@@ -124,7 +125,8 @@ async def test_errors_keep_their_type(
 
 
 async def test_daemon_changes_rate_of_running_worker(checkpoint: Path, repository: Path) -> None:
-    snapshot_task, reports = build_worker_task(checkpoint, repository), list[Any]()
+    snapshot_task = build_worker_task(checkpoint, repository)
+    reports = list[Any]()
     for program, task in ((SNAPSHOT, snapshot_task), (VERIFICATION, as_verification(snapshot_task))):
         reports.clear()
         async with asyncio.timeout(_DEADLINE_S):
@@ -140,7 +142,8 @@ def has_no_leftovers(repository: Path) -> bool:
 async def test_stopped_worker_cleans_up_and_gives_the_reason(
     checkpoint: Path, repository: Path, pids: list[int]
 ) -> None:
-    task, reports = build_worker_task(checkpoint, repository), list[Any]()
+    task = build_worker_task(checkpoint, repository)
+    reports = list[Any]()
 
     def choose_order() -> WorkerOrder:
         if reports:
@@ -329,7 +332,8 @@ async def test_cancelled_waiter_does_not_cancel_termination(
 ) -> None:
     workers = build_workers(checkpoint)
     request = build_worker_task(checkpoint, repository, epoch=7, rate_limit=SLOW.rate_limit).request
-    replaced, stopped = workers.create_snapshot(request), workers.create_snapshot(request)
+    replaced = workers.create_snapshot(request)
+    stopped = workers.create_snapshot(request)
     await anext(replaced)
     await anext(stopped)
     waiter = asyncio.create_task(workers.stop())

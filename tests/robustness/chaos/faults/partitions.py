@@ -33,7 +33,8 @@ class Partition(Fault):
             await field.until_deposed(self._deposed, self._began, asked=asked, cut_off=self._minority)
 
     async def heal(self, field: FaultContext) -> None:
-        pairs, self._pairs = self._pairs, []
+        pairs = self._pairs
+        self._pairs = []
         await field.free(pairs)
 
 
@@ -70,7 +71,8 @@ class OneWayPartition(Partition):
 
     def __init__(self, direction: str, who: str) -> None:
         super().__init__()
-        self._direction, self._who = direction, who
+        self._direction = direction
+        self._who = who
 
     async def begin(self, field: FaultContext, rng: Random) -> str:
         (node,) = await choose(field, rng, self._who)

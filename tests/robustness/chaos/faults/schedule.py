@@ -60,7 +60,9 @@ FAULTS: dict[str, Callable[[], Fault]] = {
 _SECOND = 0.25
 _IMPATIENT = 0.2
 # Most faults are short, so that a run has many. A few last long enough for connections to time out.
-_HOLD_S, _LONG_S, _LONG = (0.5, 4.0), (8.0, 20.0), 0.15
+_HOLD_S = (0.5, 4.0)
+_LONG_S = (8.0, 20.0)
+_LONG = 0.15
 
 
 @dataclass(frozen=True, slots=True)

@@ -68,7 +68,9 @@ class DamageStore(Fault):
 
 async def wait_for_repair(field: FaultContext) -> None:
     """Wait until the damaged node, if there is one, serves again. No other fault may be in force."""
-    damaged, watch, recorder = field.damaged, field.watch, field.recorder
+    damaged = field.damaged
+    watch = field.watch
+    recorder = field.recorder
     if damaged is None:
         return
     node = damaged.node

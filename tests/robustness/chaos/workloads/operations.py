@@ -71,8 +71,10 @@ class OperatorWorkload:
         return [f"no {kind} has succeeded during the faults" for kind in _KINDS if not counts[kind, "ok"]]
 
     def _list_commands(self, n: int) -> Iterator[tuple[str, str]]:
-        console, source = f"console --database {_DATABASE} --yes -c", f"--repository {ARCHIVE_REPOSITORY}"
-        recover, since = f"recover latest {source} --database {_DATABASE}", format_exact_time(clock_ms())
+        console = f"console --database {_DATABASE} --yes -c"
+        source = f"--repository {ARCHIVE_REPOSITORY}"
+        recover = f"recover latest {source} --database {_DATABASE}"
+        since = format_exact_time(clock_ms())
         index_kind = ("UNIQUE", "DICTIONARY", "NOTUNIQUE")[n % 3]
         yield "graph change", f'{console} "{_GRAPH.format(n=n)}"'
         yield "update", f"{console} 'UPDATE Item SET round = {n} WHERE number < 700'"

@@ -28,7 +28,9 @@ from tests.support.nodes.entries import scan_cluster
 
 # After this many payments, another ledger is opened, because an audit reads all records of a ledger.
 _MAX_PAYMENTS = 200
-_PAUSE_S, _AUDIT_PAUSE_S, _BACKUP_PAUSE_S = 0.15, 0.5, 4.0
+_PAUSE_S = 0.15
+_AUDIT_PAUSE_S = 0.5
+_BACKUP_PAUSE_S = 4.0
 _CHECKPOINT_TIMEOUT_S = 10.0
 _LEASE_MS = 10_000
 _SCHEMA = ("CREATE CLASS Account EXTENDS V", "CREATE CLASS Payment EXTENDS E")
@@ -86,7 +88,8 @@ class PaymentWorkload:
         self._ledgers.append(Ledger(database, self._world.recorder))
 
     async def _pay(self, name: str, pay: Callable[..., Awaitable[None]]) -> None:
-        rng, recorder = self._world.random(name), self._world.recorder
+        rng = self._world.random(name)
+        recorder = self._world.recorder
         async with self._world.client(name) as client:
             async for _ in self._world.turns(rng, _PAUSE_S):
                 ledger = self._ledgers[-1]
@@ -107,7 +110,8 @@ class PaymentWorkload:
 
     async def _audit(self, name: str) -> None:
         """Read all accounts, and then all payments, in one transaction."""
-        rng, recorder = self._world.random(name), self._world.recorder
+        rng = self._world.random(name)
+        recorder = self._world.recorder
         async with self._world.client(name) as client:
             async for _ in self._world.turns(rng, _AUDIT_PAUSE_S):
                 if len(self._ledgers[-1].outcomes) >= _MAX_PAYMENTS:
@@ -137,7 +141,8 @@ class PaymentWorkload:
 
     async def _back_up_until_over(self) -> None:
         """Take snapshots until the run is over. The end does not wait for a backup."""
-        backups, run_end = asyncio.create_task(self._back_up()), asyncio.create_task(self._world.over.wait())
+        backups = asyncio.create_task(self._back_up())
+        run_end = asyncio.create_task(self._world.over.wait())
         try:
             await asyncio.wait({backups, run_end}, return_when=asyncio.FIRST_COMPLETED)
             if backups.done():
@@ -154,7 +159,9 @@ class PaymentWorkload:
                 await self._check_new_snapshot(ledger)
 
     async def _check_new_snapshot(self, ledger: Ledger) -> None:
-        recorder, acknowledged, job = self._world.recorder, ledger.list_acknowledged(), Job()
+        recorder = self._world.recorder
+        acknowledged = ledger.list_acknowledged()
+        job = Job()
         try:
             async with AsyncCoordinator(COORDINATOR) as coordinator:
                 job = await _run_backup(coordinator.backups, ledger.database)

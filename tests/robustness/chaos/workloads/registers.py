@@ -21,7 +21,8 @@ from tests.robustness.chaos.workloads.key_pool import CLASS, DATABASE, KeyPool, 
 
 _CLIENTS = {"session": 4, "hand": 2, "twice": 2}
 # Clients that make several requests at the same moment. These share calls and log entries.
-_BURST_CLIENTS, _BURST = 2, 6
+_BURST_CLIENTS = 2
+_BURST = 6
 _STALE_READERS = 2
 _PAUSE_S = 0.01
 
@@ -79,7 +80,8 @@ class RegisterWorkload:
 
     async def _read_stale(self, name: str) -> None:
         """Send stale reads to any node. The index of the answer determines the correct content."""
-        rng, recorder = self._world.random(name), self._world.recorder
+        rng = self._world.random(name)
+        recorder = self._world.recorder
         async with self._world.raw(name) as raw:
             async for _ in self._world.turns(rng, 2 * _PAUSE_S):
                 keys = {key.rid: key for key in self._ring.some(rng, 6)}

@@ -21,7 +21,8 @@ from tests.robustness.chaos.workloads.bank import Bank, Transfer
 _CLIENTS = {"session": 2, "hand": 1, "twice": 1}
 # After this many transfers, another bank is opened, because an audit reads all records of a bank.
 _MAX_TRANSFERS = 400
-_PAUSE_S, _AUDIT_S = 0.02, 0.3
+_PAUSE_S = 0.02
+_AUDIT_S = 0.3
 
 
 class BankWorkload:
@@ -71,7 +72,8 @@ class BankWorkload:
                         continue
 
     async def _work(self, kind: str, name: str) -> None:
-        rng, recorder = self._world.random(name), self._world.recorder
+        rng = self._world.random(name)
+        recorder = self._world.recorder
         async with open_way(kind, name, self._world) as way:
             async for _ in self._world.turns(rng, _PAUSE_S):
                 bank = self._banks[-1]
@@ -87,10 +89,12 @@ class BankWorkload:
 
     async def _audit_any(self, name: str) -> None:
         """Scan a bank at any node, with linearizable or stale reads."""
-        rng, recorder = self._world.random(name), self._world.recorder
+        rng = self._world.random(name)
+        recorder = self._world.recorder
         async with self._world.raw(name) as raw:
             async for _ in self._world.turns(rng, _AUDIT_S):
-                bank, node = rng.choice(self._banks[-2:]), raw.any_node()
+                bank = rng.choice(self._banks[-2:])
+                node = raw.any_node()
                 consistency = rng.choice([LINEARIZABLE, STALE])
                 floor = recorder.floor if consistency == LINEARIZABLE else 0
                 try:
@@ -107,10 +111,12 @@ class BankWorkload:
                 self._take(bank, f"{name} at node {node}", batches, floor)
 
     async def _audit_by_client(self, name: str) -> None:
-        rng, recorder = self._world.random(name), self._world.recorder
+        rng = self._world.random(name)
+        recorder = self._world.recorder
         async with self._world.client(name) as client:
             async for _ in self._world.turns(rng, _AUDIT_S):
-                bank, floor = self._banks[-1], recorder.floor
+                bank = self._banks[-1]
+                floor = recorder.floor
                 try:
                     batches = await by_client(_all(client, bank.database))
                 except (DefiniteFailure, Indeterminate):

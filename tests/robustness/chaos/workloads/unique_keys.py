@@ -143,7 +143,8 @@ async def _insert(key: NumberKey, way: WorkloadClient, token: str) -> Completion
         answer = await way.write(DATABASE, [change])
     except DuplicateKey:
         return Completion(False)
-    key.holders[token], key.inserted[token] = answer[0].rid, answer.log_index
+    key.holders[token] = answer[0].rid
+    key.inserted[token] = answer.log_index
     return Completion(True, answer.log_index, changed=True)
 
 

@@ -190,7 +190,8 @@ def test_blobs_and_invalid_documents_keep_their_bytes(tmp_path: Path) -> None:
 
 
 def test_a_date_is_the_day_in_the_time_zone_of_the_database(tmp_path: Path) -> None:
-    zone, day = ZoneInfo("America/Sao_Paulo"), date(2018, 11, 4)
+    zone = ZoneInfo("America/Sao_Paulo")
+    day = date(2018, 11, 4)
     # This day began at 01:00.
     values = [datetime(2018, 11, 4, 1, tzinfo=zone), datetime(2018, 11, 3, tzinfo=zone), day]
     values += [datetime(2018, 11, 4, tzinfo=UTC), datetime(1, 1, 1, tzinfo=UTC), _to_milliseconds(day)]

@@ -34,7 +34,8 @@ def test_help_fits_80_columns_and_begins_with_an_example_that_works(
     monkeypatch.setattr(click.Command, "invoke", lambda command, _: invoked.append(command))
     for ctx in iter_command_contexts(cli, click.Context(cli, info_name="quiesce", terminal_width=78)):
         text = ctx.get_help()
-        lines, example = text.splitlines(), text.split("\n\n")[2].strip()
+        lines = text.splitlines()
+        example = text.split("\n\n")[2].strip()
         assert max(map(len, lines)) <= 80, text
         assert not [line for line in lines[1:] if line.endswith("...")], "the first sentence of a command is too long"
         assert example.startswith(f"$ {ctx.command_path}")

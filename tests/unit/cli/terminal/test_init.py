@@ -162,7 +162,8 @@ def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.Mo
     monkeypatch.setattr("quiesce_cli.terminal.commands.cluster.init.check_buckets", lambda _: None)
     assert run(["init", "shop", "--kubernetes", *INIT[4:]]) == 0
     assert not read_contexts().contexts
-    kit, secrets = read_kit(Path("shop/recovery-kit.toml")), Path("shop/secrets.yaml")
+    kit = read_kit(Path("shop/recovery-kit.toml"))
+    secrets = Path("shop/secrets.yaml")
     assert not secrets.stat().st_mode & 0o077
     certificate_files, key_files = (secret["stringData"] for secret in yaml.safe_load_all(secrets.read_text()))
     assert certificate_files.keys() == {"ca.crt", "tls.crt", "tls.key"}
@@ -172,7 +173,8 @@ def test_kubernetes_gets_secrets_without_the_recovery_key(monkeypatch: pytest.Mo
 
 def test_kit_brings_helm_values_back(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("quiesce_cli.terminal.commands.cluster.init.check_buckets", lambda _: None)
-    own_values, written_values = Path("own.yaml"), Path("shop/values.yaml")
+    own_values = Path("own.yaml")
+    written_values = Path("shop/values.yaml")
     own_values.write_text("storage: 1Ti")
     assert run(["init", "shop", "--kubernetes", "--helm-values", "own.yaml", *INIT[4:]]) == 0
     assert "storage" in written_values.read_text()

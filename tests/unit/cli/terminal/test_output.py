@@ -43,7 +43,8 @@ def clock() -> Clock:
 
 class CapturedOutput:
     def __init__(self, clock: Clock, form: str = "text") -> None:
-        self.out, self.err = io.StringIO(), io.StringIO()
+        self.out = io.StringIO()
+        self.err = io.StringIO()
         self.output = Output(output_format=form, out=self.out, err=self.err, clock=clock)
 
     def json(self) -> list[dict[str, object]]:
@@ -186,7 +187,8 @@ def test_json_preserves_text_and_escapes_control_characters(clock: Clock) -> Non
 def test_data_loss_prompts_for_confirmation(
     answer: str, continues: bool, form: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    out, err = io.StringIO(), Terminal()
+    out = io.StringIO()
+    err = Terminal()
     monkeypatch.setattr("sys.stdin", Terminal(answer))
     monkeypatch.setattr("sys.stderr", err)
     output = Output(output_format=form, out=out)
@@ -209,7 +211,8 @@ def test_terminal_gets_whole_words_and_whole_commands(monkeypatch: pytest.Monkey
     monkeypatch.setenv("COLUMNS", "34")
     text = "The import has created all 12 indexes. See `quiesce databases show a`, or: quiesce jobs show latest"
     command = "scp -r shop/10.0.0.1 10.0.0.1:/etc/quiesce"
-    terminal, pipe = Terminal(), io.StringIO()
+    terminal = Terminal()
+    pipe = io.StringIO()
     for stream in (terminal, pipe):
         Output(out=stream).print_result({}, f"{text}\n{command}")
     assert pipe.getvalue().splitlines() == [text, command]

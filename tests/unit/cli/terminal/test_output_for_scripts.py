@@ -86,7 +86,8 @@ def test_backup_prints_its_steps_only_in_wide_output(monkeypatch: pytest.MonkeyP
     progress.progress.total = 2
     monkeypatch.setattr(blocking, "Backups", StubClient(create=SimpleNamespace(watch=lambda: [to_model(progress)])))
     monkeypatch.setattr(blocking, "Snapshots", StubClient(get=SnapshotDetails(summary=make_snapshot_summary(0))))
-    brief, wide = io.StringIO(), io.StringIO()
+    brief = io.StringIO()
+    wide = io.StringIO()
     for stream, options in ((brief, []), (wide, ["-o", "wide"])):
         arguments = ["backup", "--coordinator=localhost:1", *options]
         main.cli.main(arguments, prog_name="quiesce", obj=Output(out=stream, err=stream), standalone_mode=False)

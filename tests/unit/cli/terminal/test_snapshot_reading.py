@@ -27,7 +27,8 @@ from tests.support.tools.output import run_json
 def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Between s1 and s2, Rome was changed, Oslo deleted, Bern written again, and Lima created."""
     directory: Path = tmp_path_factory.mktemp("snapshots")
-    opened, replica = open_repository(directory / "repository", create=True), new_replica(directory / "node")
+    opened = open_repository(directory / "repository", create=True)
+    replica = new_replica(directory / "node")
     cities = [{"name": name, "size": 1} for name in ("Rome", "Oslo", "Bern")]
     fill_replica(replica, {"shop": {"City": cities}, "blog": {"Post": [{"title": "Hello"}]}})
     back_up(replica, opened, "s1")

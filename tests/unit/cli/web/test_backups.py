@@ -115,7 +115,8 @@ async def test_restored_cluster_offers_the_end_of_the_earlier_archive() -> None:
 
 
 async def test_end_of_a_copy_is_offered_if_the_first_repository_hangs() -> None:
-    stalled, archive = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason), make_archive(9)
+    stalled = RepositoryStatus(name="default", error_reason=RepositoryStalled.reason)
+    archive = make_archive(9)
     archive.copies.append(make_archive(8, "offsite"))
     overview = await read_overview([stalled, REPOSITORIES[0]], {"offsite": [make_snapshot(5)]}, archive=archive)
     assert f"--at end --repository {shlex.quote(OFFSITE)}" in overview["archive"]["restore_command"]

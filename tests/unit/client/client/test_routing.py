@@ -37,7 +37,9 @@ from quiesce.errors import (
 )
 from quiesce.rpc.method import Idempotency
 
-A, B, C = "a:1", "b:1", "c:1"
+A = "a:1"
+B = "b:1"
+C = "c:1"
 MEMBERS = ((1, A), (2, B), (3, C))
 
 
@@ -329,7 +331,9 @@ def test_oldest_open_write_blocks_session_window() -> None:
 @given(st.integers(0, 1 << 32), st.integers(1, 20))
 def test_session_window_invariants(seed: int, window: int) -> None:
     chance = random.Random(seed)
-    session, open_, settled = ClientSession(1, window), set[int](), set[int]()
+    session = ClientSession(1, window)
+    open_ = set[int]()
+    settled = set[int]()
     for _ in range(100):
         if open_ and (chance.random() < 0.5 or session.free_slots == 0):
             number = chance.choice(sorted(open_))

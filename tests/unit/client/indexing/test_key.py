@@ -53,7 +53,8 @@ def test_order_of_keys_is_order_of_values(typed: tuple[str, Any, Any]) -> None:
 @settings(max_examples=examples(200))
 def test_composite_order_is_field_by_field(first: tuple[str, Any, Any], second: tuple[str, Any, Any]) -> None:
     fields = [KeyField(first[0]), KeyField(second[0])]
-    left, right = encode_key(fields, [first[1], second[1]]), encode_key(fields, [first[2], second[2]])
+    left = encode_key(fields, [first[1], second[1]])
+    right = encode_key(fields, [first[2], second[2]])
     assert sign(left, right) == (compared(first[1], first[2]) or compared(second[1], second[2]))
     # A record id follows in a non-unique index: no key may begin another.
     assert left == right or not (left.startswith(right) or right.startswith(left))

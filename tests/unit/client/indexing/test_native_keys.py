@@ -90,8 +90,12 @@ def rows_of(stored: list[tuple[int, bytes]]) -> dict[bytes, bytes]:
 )
 @settings(max_examples=examples(200))
 def test_native_entries_match_reference(kind: str, fields: list[IndexField], stored: list[tuple[int, bytes]]) -> None:
-    plan, rows = planned(kind, *fields), rows_of(stored)
-    reference, expected, size, error = build_key_extractor(plan), [], 0, None
+    plan = planned(kind, *fields)
+    rows = rows_of(stored)
+    reference = build_key_extractor(plan)
+    expected = []
+    size = 0
+    error = None
     for key, value in rows.items():
         try:
             found = reference(key, value)

@@ -425,7 +425,8 @@ def test_deep_documents_get_full_check(levels: int) -> None:
 def test_records_are_packed_as_the_format_says(given_: dict[int, tuple[int, bytes]], kind: int) -> None:
     cluster = struct.pack(">IH", 7, 14)
     positions = sorted(given_)
-    versions, bodies = [given_[one][0] for one in positions], [given_[one][1] for one in positions]
+    versions = [given_[one][0] for one in positions]
+    bodies = [given_[one][1] for one in positions]
     found = stored_records(cluster, kind, positions, versions, bodies)
     assert list(found.items()) == [
         (struct.pack(">IHQ", 7, 14, position), struct.pack(">IB", version, kind) + body)

@@ -59,7 +59,8 @@ def test_each_row_has_its_own_limit(memory: SqlDatabase) -> None:
 @pytest.mark.usefixtures("memory")
 def test_large_results_are_delivered_before_the_batch_is_complete() -> None:
     meter = rows.SizeMeter()
-    links, computed_items = LinkCache(find_no_records, meter), []
+    links = LinkCache(find_no_records, meter)
+    computed_items = []
 
     def compute_text(item: int) -> str:
         if item == 0:

@@ -100,7 +100,8 @@ def test_update(memory: SqlDatabase) -> None:
 
 
 def test_edge_is_listed_in_both_vertices(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     writes = memory.answers["Write"]
     edge = memory.run(f"create edge Knows from {ada} to {bob} set since = 1999")[0]
     assert memory.answers["Write"] == writes + 1
@@ -116,7 +117,8 @@ def test_edge_is_listed_in_both_vertices(memory: SqlDatabase) -> None:
 
 
 def test_deleting_a_vertex_deletes_its_edges(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     memory.run("create edge Knows from (select from Person) to (select from Person)")
     assert memory.run("select count(*) from Knows") == [{"count(*)": 4}]
     with pytest.raises(UnfitValue):
@@ -140,7 +142,8 @@ def test_set_of_links_is_used_in_the_order_of_its_ids(memory: SqlDatabase) -> No
 
 
 def test_legacy_edge_sets_are_supported(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     memory.run(f"create edge Knows from {ada} to {bob}")
     for vertex, name in ((ada, "out_Knows"), (bob, "in_Knows")):
         record = memory.read_all()[vertex]
@@ -179,7 +182,8 @@ def test_a_link_of_a_record_that_is_not_a_vertex_is_not_an_edge(memory: SqlDatab
 
 
 def test_content_keeps_the_graph_and_defaults(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     memory.run("create property Person.level integer (default 1)")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} set since = 1")
     memory.run("update Person set level = 7 where name = 'Ada'")
@@ -194,7 +198,8 @@ def test_content_keeps_the_graph_and_defaults(memory: SqlDatabase) -> None:
 @pytest.mark.parametrize("value", ["5", "0", "['a']", "''"])
 def test_an_edge_does_not_overwrite_an_ordinary_field(memory: SqlDatabase, value: str) -> None:
     memory.run("create class stock extends E")
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob", in_stock=value)
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob", in_stock=value)
     before = read_person(memory, "Bob")
     with pytest.raises(InvalidEdge, match="in_stock"):
         memory.run(f"create edge stock from {ada} to {bob}")
@@ -215,7 +220,8 @@ def test_an_edge_needs_vertices(memory: SqlDatabase) -> None:
 
 
 def test_condition_is_rechecked_after_a_concurrent_change(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada", age=1), create_person(memory, "Bob", age=1)
+    ada = create_person(memory, "Ada", age=1)
+    bob = create_person(memory, "Bob", age=1)
 
     def others() -> None:
         memory.write([update(ada, {"@class": "Person", "name": "Ada", "age": 5})])
@@ -228,7 +234,8 @@ def test_condition_is_rechecked_after_a_concurrent_change(memory: SqlDatabase) -
 
 
 def test_create_edge_retries_if_its_vertices_have_changed(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     run_before_next_write(memory, lambda: memory.run(f"create edge Knows from {bob} to {ada}"))
     memory.run(f"create edge Knows from {ada} to {bob}")
     assert memory.run("select count(*) from Knows") == [{"count(*)": 2}]
@@ -258,7 +265,8 @@ def test_unrelated_edges_do_not_conflict(memory: SqlDatabase) -> None:
     ],
 )
 def test_a_record_that_no_longer_matches_is_left_alone(memory: SqlDatabase, statement: str) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} set state = 'old'")
     memory.run(f"update {ada} set state = 'old'")
     run_before_next_write(memory, lambda: memory.run(f"update [{ada}, {edge['@rid']}] set state = 'keep'"))
@@ -328,7 +336,8 @@ def test_limit_of_delete_edge_counts_only_edges_between_the_vertices(memory: Sql
 
 
 def test_only_from_and_to_give_the_ends_of_a_new_edge(memory: SqlDatabase) -> None:
-    ada, bob = create_person(memory, "Ada"), create_person(memory, "Bob")
+    ada = create_person(memory, "Ada")
+    bob = create_person(memory, "Bob")
     [edge] = memory.run(f"create edge Knows from {ada} to {bob} content {{'out': '{bob}', 'in': 5, 'since': 1}}")
     assert (edge["out"], edge["in"], edge["since"]) == (ada, bob, 1)
     with pytest.raises(UnfitValue, match="FROM and TO"):

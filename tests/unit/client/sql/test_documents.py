@@ -16,7 +16,8 @@ from tests.support.cluster import StoredDatabase
 from tests.support.cluster.database import NAME, SqlDatabase
 
 # The two records of class A.
-FIRST, SECOND = RID(6, 0), RID(6, 1)
+FIRST = RID(6, 0)
+SECOND = RID(6, 1)
 
 
 @pytest.fixture(scope="module")

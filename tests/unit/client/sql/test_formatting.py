@@ -159,7 +159,8 @@ def evaluate_reference(expression: Expression, row: dict[str, Any]) -> Any:
         case Field(name):
             return row.get(name)
         case Arithmetic("+", left, right):
-            one, other = evaluate_reference(left, row), evaluate_reference(right, row)
+            one = evaluate_reference(left, row)
+            other = evaluate_reference(right, row)
             if one is None or other is None:
                 return other if one is None else one
             return one + other if isinstance(one, int) and isinstance(other, int) else f"{one}{other}"

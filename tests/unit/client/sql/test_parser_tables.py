@@ -19,7 +19,8 @@ def no_cached_parser() -> Iterator[None]:
 def list_transitions(parser: lark.Lark) -> list[tuple[int, str, object]]:
     """Number the states in the order of a search from the start, because lark's own numbers differ in each run."""
     automaton = parser.parse_interactive("").parser_state.parse_conf
-    states, transitions = [automaton.start_state], []
+    states = [automaton.start_state]
+    transitions = []
     for number, state in enumerate(states):
         for symbol, (_, target) in sorted(automaton.states[state].items()):
             is_shift = isinstance(target, int)
@@ -30,7 +31,8 @@ def list_transitions(parser: lark.Lark) -> list[tuple[int, str, object]]:
 
 
 def test_shipped_tables_are_those_of_the_grammar() -> None:
-    loaded, built = tables.load_parser(), tables.build_parser()
+    loaded = tables.load_parser()
+    built = tables.build_parser()
     assert loaded is not None, "run: make generate"
     assert list_transitions(loaded) == list_transitions(built)
     for loaded_rule, built_rule in zip(loaded.rules, built.rules, strict=True):

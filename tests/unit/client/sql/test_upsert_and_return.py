@@ -41,7 +41,8 @@ def read_returned(memory: SqlDatabase, text: str) -> list[dict[str, Any]]:
 
 def test_upsert_creates_the_record_from_its_condition_and_then_changes_it(memory: SqlDatabase) -> None:
     upsert = parse_statement("update Page set hits = hits + 1 upsert where url = 'a' and lang = 'en' and hits < 9")
-    first, second = run_command(memory, upsert), run_command(memory, upsert)
+    first = run_command(memory, upsert)
+    second = run_command(memory, upsert)
     assert (first.count, len(first.records), second.count, len(second.records)) == (1, 1, 1, 0)
     assert memory.run("select url, lang, hits from Page") == [{"url": "a", "lang": "en", "hits": 2}]
 

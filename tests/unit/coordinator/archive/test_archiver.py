@@ -218,7 +218,8 @@ async def test_failed_upload_is_not_reported_and_loses_nothing(
 
 async def test_frozen_archiver_is_fenced(busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """gardener/etcd-backup-restore#1043: the old and the new leader wrote overlapping files."""
-    is_frozen, may_continue = threading.Event(), ThreadGate()
+    is_frozen = threading.Event()
+    may_continue = ThreadGate()
 
     def freeze_first_upload(upload: Callable[[], bool]) -> bool:
         if not is_frozen.is_set():
@@ -485,7 +486,8 @@ async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
         cluster.write(30, "x" * 100_000)
         count = len(running.reports)
         await running.wait_for(lambda: len(running.reports) > count + 10)
-        sent_changes, during = len(sent), running.reports[-1].progress
+        sent_changes = len(sent)
+        during = running.reports[-1].progress
         may_upload.set()
         await running.catch_up()
     assert 0 < sent_changes <= 12
@@ -498,7 +500,8 @@ async def test_changes_wait_in_the_change_log_while_an_upload_hangs(
 async def test_archiver_outlasts_a_long_outage_and_names_it(
     busy_cluster: LoggingCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    link, outage_ended = get_link(busy_cluster.repository.location), ThreadGate()
+    link = get_link(busy_cluster.repository.location)
+    outage_ended = ThreadGate()
     monkeypatch.setattr(link, "is_bucket", True)
 
     def upload_after_outage(upload: Callable[[], bool]) -> bool:
@@ -544,7 +547,8 @@ async def test_window_that_follows_the_files_equals_the_one_that_is_read(busy_cl
     busy_cluster.back_up()
     async with archiving(busy_cluster) as running:
         await running.catch_up()
-        followed, known_reports = read_timeline(busy_cluster.archive), len(running.reports)
+        followed = read_timeline(busy_cluster.archive)
+        known_reports = len(running.reports)
         assert followed.ranges
         for _ in range(3):
             busy_cluster.write(20)

@@ -51,8 +51,10 @@ def place(tmp_path: Path) -> str:
 
 def test_missing_snapshot_is_reported_until_restored_or_force_deleted(place: str, tmp_path: Path) -> None:
     now = [START]
-    cluster, copy = InProcessCluster(), open_repository(str(shutil.copytree(place, tmp_path / "copy")))
-    repository, names = open_repository(place), {"default": place, "unused": str(tmp_path / "unused")}
+    cluster = InProcessCluster()
+    copy = open_repository(str(shutil.copytree(place, tmp_path / "copy")))
+    repository = open_repository(place)
+    names = {"default": place, "unused": str(tmp_path / "unused")}
     watch = make_monitor(cluster, Repositories(cluster.async_client, names), lambda: now[0])
 
     def reported() -> list[str]:
@@ -107,7 +109,8 @@ async def test_last_snapshot_of_a_policy_is_lost_also_after_a_deletion(place: st
 
 
 async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> None:
-    cluster, objects = InProcessCluster(), open_repository(place).objects
+    cluster = InProcessCluster()
+    objects = open_repository(place).objects
     watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": place}), lambda: START)
     await watch.check_repository(place)
     objects.delete(storage.format_manifest_name("s4"))
@@ -120,7 +123,9 @@ async def test_forged_tombstone_does_not_hide_missing_snapshot(place: str) -> No
 async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
     tmp_path: Path, finder: str, damage: str
 ) -> None:
-    cluster, location, store = InProcessCluster(), str(tmp_path / "backups"), build_sample_store(pages=1, per_page=3)
+    cluster = InProcessCluster()
+    location = str(tmp_path / "backups")
+    store = build_sample_store(pages=1, per_page=3)
     repository = open_repository(location, create=True)
     watch = make_monitor(cluster, Repositories(cluster.async_client, {"default": location}), lambda: START)
 
@@ -150,7 +155,8 @@ async def test_damaged_snapshot_counts_until_it_is_repaired_or_deleted(
 
 
 async def test_failed_check_is_recorded_until_the_next_one_succeeds(place: str, tmp_path: Path) -> None:
-    cluster, names = InProcessCluster(), {"default": place, "unused": str(tmp_path / "unused")}
+    cluster = InProcessCluster()
+    names = {"default": place, "unused": str(tmp_path / "unused")}
     context = make_context(cluster, Repositories(cluster.async_client, names), clock_ms)
     queue = WorkQueue(context)
     running = asyncio.create_task(queue.run([RepositoryMonitor(context, queue, AsyncMock(), Throttle(0), 0).plan]))

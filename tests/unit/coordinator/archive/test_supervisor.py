@@ -27,7 +27,8 @@ from tests.support.coordinator.specs import make_rules
 
 
 async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    reports, alive = asyncio.Queue[Any](), list[ArchiverTask]()
+    reports = asyncio.Queue[Any]()
+    alive = list[ArchiverTask]()
 
     async def read_reports() -> AsyncIterator[ArchiverReport]:
         while report := await reports.get():
@@ -51,10 +52,13 @@ async def test_archiver_follows_its_policy(tmp_path: Path, monkeypatch: pytest.M
         return len(alive), bool((await queue.load_results()).failed), (await fetch_change_log(client)).enabled
 
     monkeypatch.setattr(supervisor, "run_child", run_child)
-    cluster, spec = InProcessCluster(), make_rules(continuous_ms=DAY_MS)
-    client, settings = cluster.async_client, supervisor.ArchiverSettings([], tmp_path / "archiver", 1)
+    cluster = InProcessCluster()
+    spec = make_rules(continuous_ms=DAY_MS)
+    client = cluster.async_client
+    settings = supervisor.ArchiverSettings([], tmp_path / "archiver", 1)
     context = make_context(cluster, Repositories(client, {"default": new_repository(tmp_path)}), clock_ms)
-    queue, policies = WorkQueue(context), context.policies
+    queue = WorkQueue(context)
+    policies = context.policies
     archive = supervisor.ArchiveSupervisor(context, queue, Mock(), Mock(), settings)
     running = asyncio.create_task(queue.run([archive.plan]))
     async with archive.admit_policy(spec):

@@ -103,7 +103,8 @@ def publish(repository: str, snapshot_id: str, cluster_id: str, index: int, time
 async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
     tmp_path: Path, cluster_id: str, words: str
 ) -> None:
-    repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
+    repository = new_repository(tmp_path)
+    lineage_checker = make_lineage_checker(InProcessCluster())
     publish(repository, "old", cluster_id, 5_000)
     assert (await lineage_checker.confirm_new_lineage(AnyRepositories().get(repository), dry_run=True))[0]
     with raises_error(reasons.lineage_conflict, match=f"{words}.*quiesce restore old .*snapshots accept-loss"):
@@ -123,7 +124,8 @@ async def test_a_confirmed_history_is_kept_and_the_next_one_is_refused(
 
 
 async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) -> None:
-    repository, cluster = new_repository(tmp_path), InProcessCluster()
+    repository = new_repository(tmp_path)
+    cluster = InProcessCluster()
     publish(repository, "old", "lost", 5)
     coordinator = LeadingJobs(cluster)
     coordinator.start()
@@ -137,7 +139,8 @@ async def test_a_refused_job_fails_before_it_drains_a_replica(tmp_path: Path) ->
 
 
 async def test_retention_deletes_what_was_handed_over_and_nothing_later(tmp_path: Path) -> None:
-    repository, lineage_checker = new_repository(tmp_path), make_lineage_checker(InProcessCluster())
+    repository = new_repository(tmp_path)
+    lineage_checker = make_lineage_checker(InProcessCluster())
     publish(repository, "old", "lost", 5)
     publish(repository, "new", "c1", 7)
     with pytest.raises(UnknownSnapshot):

@@ -28,7 +28,9 @@ from tests.support.cluster.faults import hang
 from tests.support.coordinator.parts import NOTHING, LeadingJobs, new_repository
 from tests.support.nodes import entries
 
-A, B, C = "a" * 64, "b" * 64, "c" * 64
+A = "a" * 64
+B = "b" * 64
+C = "c" * 64
 
 
 def make_replica_results(**said: str) -> list[ReplicaContentId]:
@@ -123,7 +125,8 @@ def test_a_diverged_node_has_no_vote_and_stays_named_until_it_agrees() -> None:
 
 
 async def back_up_with_wrong_node(directory: Path, wrong_node: int, named_node: int) -> tuple[Job, list[Any]]:
-    cluster, repository = BackupCluster(directory), new_repository(directory)
+    cluster = BackupCluster(directory)
+    repository = new_repository(directory)
     cluster.apply(entries.new_database())
     for node_id, replica in cluster.log.replicas.items():
         replica.write(entries.create("V", is_wrong=node_id == wrong_node))
@@ -164,14 +167,17 @@ class Held(NamedTuple):
     definitions_digest: str
 
 
-SOUND, READING_S = Held(A, C, C), 100
+SOUND = Held(A, C, C)
+READING_S = 100
 
 
 class NodesWithChecksums:
     """Scripted answers, also ones that only a bug in all replicas would give."""
 
     def __init__(self, states: dict[int, Held]) -> None:
-        self.states, self.diverged, self.readers = states, set[int](), list[int]()
+        self.states = states
+        self.diverged = set[int]()
+        self.readers = list[int]()
 
     async def compute_content_id(
         self, node_id: int, request: ComputeContentIdRequest, *, idle_s: float = 60.0
@@ -245,7 +251,8 @@ async def test_equal_digests_confirm_a_snapshot_and_no_node_reads() -> None:
 
 
 async def test_any_difference_makes_all_nodes_read_however_long_it_takes() -> None:
-    other_schema, other_records = Held(B, C, B), Held(B, B, C)
+    other_schema = Held(B, C, B)
+    other_records = Held(B, B, C)
     for wrong in (other_schema, other_records):
         nodes = NodesWithChecksums({1: SOUND, 3: wrong})
         assert (await nodes.verify(SOUND), nodes.readers) == ((True, (3,), (1, 2)), [1, 3])

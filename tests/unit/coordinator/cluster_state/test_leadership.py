@@ -20,7 +20,8 @@ NOTES = DocumentClass(
 
 
 def test_lease_is_acquired_after_full_ttl_without_renewal() -> None:
-    watch, lease = LeaseWatch("me", 1_000), LeaderLease("jobs", "other", "a:1", 3, 7)
+    watch = LeaseWatch("me", 1_000)
+    lease = LeaderLease("jobs", "other", "a:1", 3, 7)
     assert not watch.can_acquire(lease, 10_000)
     assert not watch.can_acquire(lease, 10_999)
     beat = replace(lease, beats=8)

@@ -81,7 +81,8 @@ class DrillHarness:
         self.cluster.run_step = lambda name: self.perform(DrillStep(name))  # type: ignore[method-assign]
         self.records: list[DrillRecord] = []
         self.recorded = FakeStore()
-        self.address_with_profile, self.expected_protection = location, Protection()
+        self.address_with_profile = location
+        self.expected_protection = Protection()
         self.location = location
         assertions = [Assertion(database="people", query=f"SELECT {name}") for name in "abc"]
         job = build_drill_job(RunDrillRequest(repository=location, snapshot_id="s1", assertions=assertions))
@@ -338,7 +339,8 @@ def test_only_leftover_drill_directories_are_removed(tmp_path: Path) -> None:
 
 
 def test_directory_locked_by_another_coordinator_is_untouched(tmp_path: Path) -> None:
-    one, other = ScratchDirectory(tmp_path / "drills"), ScratchDirectory(tmp_path / "drills")
+    one = ScratchDirectory(tmp_path / "drills")
+    other = ScratchDirectory(tmp_path / "drills")
     under_way = one.create()
     with raises_error(reasons.directory_in_use):
         other.remove_leftovers()

@@ -40,7 +40,8 @@ def test_healthy_cluster_has_no_condition() -> None:
 @pytest.mark.parametrize("interval_ms", [60_000, HOUR_MS, DAY_MS, 7 * DAY_MS])
 def test_snapshot_is_too_old_within_one_interval_or_six_hours(interval_ms: int) -> None:
     policy = make_policy(every_ms=interval_ms)
-    due_ms, limit_ms = policy.compute_next_run_ms(RunKind.BACKUP, NOW_MS), min(interval_ms, 6 * HOUR_MS)
+    due_ms = policy.compute_next_run_ms(RunKind.BACKUP, NOW_MS)
+    limit_ms = min(interval_ms, 6 * HOUR_MS)
     assert not find_problems(policies=[policy], now_ms=due_ms + limit_ms // 2)
     assert [*find_problems(policies=[policy], now_ms=due_ms + limit_ms - 4_000)] == [ConditionKind.SNAPSHOT_TOO_OLD]
 

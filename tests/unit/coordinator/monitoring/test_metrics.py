@@ -103,17 +103,14 @@ def test_a_backup_is_overdue_from_the_moment_when_its_next_run_was_due() -> None
 
 
 async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agrees_again() -> None:
-    cluster, backups = (
-        InProcessCluster(),
-        [job(confirmed_nodes=[2, 3]), job(diverged_nodes=[1], confirmed_nodes=[2, 3])],
-    )
+    cluster = InProcessCluster()
+    backups = [job(confirmed_nodes=[2, 3]), job(diverged_nodes=[1], confirmed_nodes=[2, 3])]
     [member, *_] = (await cluster.async_client.admin.members()).proto.members
-    context, list_backups = make_context(cluster, AnyRepositories(), int), AsyncMock(return_value=backups)
+    context = make_context(cluster, AnyRepositories(), int)
+    list_backups = AsyncMock(return_value=backups)
     await context.policies.add_policy(PROVEN)
-    config, checks = (
-        parse_coordinator_config({"cluster": member.address}),
-        make_monitor(cluster, context.repositories, int),
-    )
+    config = parse_coordinator_config({"cluster": member.address})
+    checks = make_monitor(cluster, context.repositories, int)
     monitor = HealthMonitor(config, context, Mock(is_leader=True), WorkQueue(context), checks, list_backups)
     running = asyncio.create_task(monitor.run())
 
@@ -130,7 +127,8 @@ async def test_divergence_that_only_a_backup_knows_is_shown_until_the_node_agree
     # Without the cluster, its last answers count.
     list_backups.side_effect, cluster.fail["scan_packed"] = NoLeader(), [NoLeader()] * 1_000
     await check(is_diverged=True, is_reachable=False)
-    list_backups.side_effect, cluster.fail["scan_packed"] = None, []
+    list_backups.side_effect = None
+    cluster.fail["scan_packed"] = []
     backups.insert(0, job(confirmed_nodes=[1, 2, 3]))
     await check(is_diverged=False)
     running.cancel()
@@ -140,7 +138,8 @@ def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
     clients = {
         phase: {"reads": 100, "reads_p99_us": p99_us} for phase, p99_us in (("before", 2_000), ("during", 3_000))
     }
-    done, older = job("proven", clients=clients, data_bytes=7, uploaded_bytes=1), job("proven", data_bytes=6)
+    done = job("proven", clients=clients, data_bytes=7, uploaded_bytes=1)
+    older = job("proven", data_bytes=6)
     # One job was started by hand, and the policy of another job was deleted.
     shown = show(
         [NEW, PROVEN], backups=[Job(state=JOB_STATE_FAILED, policy="proven"), job(), job("deleted"), done, older]
@@ -152,7 +151,9 @@ def test_the_last_successful_backup_of_each_policy_is_shown() -> None:
 
 
 async def test_hanging_file_system_does_not_hide_others(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    hanging, may_end, asked = tmp_path / "hanging", ThreadGate(), list[Path]()
+    hanging = tmp_path / "hanging"
+    may_end = ThreadGate()
+    asked = list[Path]()
 
     def statvfs(path: Path) -> os.statvfs_result:
         asked.append(path)

@@ -98,7 +98,8 @@ class World(InProcessCluster):
 
     async def start_coordinator(self) -> tuple[Services, asyncio.Task[None]]:
         """Start one that leads at once. The previous one does not notice, as if it stood still."""
-        client, processes = self.connect(), cast("Any", self)
+        client = self.connect()
+        processes = cast("Any", self)
         leadership = Leadership(client, holder="me", address="me:1", clock_ms=lambda: 0, ttl_ms=1 << 40)
         self.tasks.append(asyncio.create_task(leadership.run()))
         await leadership.gained.wait()

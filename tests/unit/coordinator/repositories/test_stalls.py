@@ -52,14 +52,16 @@ async def test_each_storage_operation_has_a_deadline(tmp_path: Path, mount: Hang
 
 
 async def test_long_call_without_a_pending_operation_has_no_deadline(tmp_path: Path) -> None:
-    repositories, location = AnyRepositories(stall_s=TIMEOUT_S), new_repository(tmp_path)
+    repositories = AnyRepositories(stall_s=TIMEOUT_S)
+    location = new_repository(tmp_path)
     may_end = ThreadGate()
     asyncio.get_running_loop().call_later(10 * TIMEOUT_S, may_end.set)
     assert await repositories.get(location).run_blocking(may_end.wait)
 
 
 async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mount: HangingMount) -> None:
-    hanging, healthy = new_repository(tmp_path / "hanging"), new_repository(tmp_path / "healthy")
+    hanging = new_repository(tmp_path / "hanging")
+    healthy = new_repository(tmp_path / "healthy")
     repositories = AnyRepositories()
     mount.hang(hanging)
     calls = [
@@ -77,7 +79,8 @@ async def test_hanging_repository_takes_only_its_own_threads(tmp_path: Path, mou
 
 
 async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = new_repository(tmp_path), AnyRepositories(stall_s=TIMEOUT_S)
+    location = new_repository(tmp_path)
+    repositories = AnyRepositories(stall_s=TIMEOUT_S)
     mount.hang(location, "check_writable")
     with pytest.raises(RepositoryStalled):
         await repositories.get(location).check_writable()
@@ -90,7 +93,8 @@ async def test_status_reports_a_hanging_write_until_it_returns(tmp_path: Path, m
 
 
 async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = new_repository(tmp_path), AnyRepositories()
+    location = new_repository(tmp_path)
+    repositories = AnyRepositories()
     status = await repositories.get(location).get_status("default")
     assert status.actual.id
     mount.hang(location)
@@ -100,7 +104,8 @@ async def test_slow_repository_keeps_its_status_until_the_probe_times_out(tmp_pa
 
 
 async def test_only_a_hanging_repository_counts_as_stalled(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = new_repository(tmp_path), AnyRepositories()
+    location = new_repository(tmp_path)
+    repositories = AnyRepositories()
     for answering in (location, str(tmp_path / "missing")):
         assert await repositories.get(answering).find_stall() is None
     mount.hang(location)
@@ -110,7 +115,8 @@ async def test_only_a_hanging_repository_counts_as_stalled(tmp_path: Path, mount
 async def test_pin_of_a_stalled_call_is_removed(tmp_path: Path, mount: HangingMount) -> None:
     coordinator = Coordinator(InProcessCluster(), new_repository(tmp_path))
     coordinator.snapshot("s0", START)
-    repository, repositories = open_repository(coordinator.repository), AnyRepositories(stall_s=TIMEOUT_S)
+    repository = open_repository(coordinator.repository)
+    repositories = AnyRepositories(stall_s=TIMEOUT_S)
     mount.hang(coordinator.repository, "put_if_absent")
     earlier_threads = set(threading.enumerate())
     with pytest.raises(RepositoryStalled):
@@ -158,7 +164,8 @@ async def test_stalled_copy_counts_as_failed(tmp_path: Path, mount: HangingMount
 
 
 async def test_new_repository_that_hangs_is_not_reported_as_missing(tmp_path: Path, mount: HangingMount) -> None:
-    location, repositories = str(tmp_path / "new"), AnyRepositories()
+    location = str(tmp_path / "new")
+    repositories = AnyRepositories()
     assert (await repositories.get(location).get_status("default")).error_reason == RepositoryMissing.reason
     await repositories.get(location).check_writable()
     mount.hang(location)

@@ -100,7 +100,8 @@ async def test_clock_that_is_ahead_does_not_shorten_the_window(tmp_path: Path) -
 async def test_new_changes_are_copied_and_failures_are_recorded(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    site, change_log = CopierFixture(tmp_path), ChangeLogStatus()
+    site = CopierFixture(tmp_path)
+    change_log = ChangeLogStatus()
     monkeypatch.setattr(copier, "fetch_change_log", AsyncMock(return_value=change_log))
     monkeypatch.setattr(site.repositories.known, "refresh", opening := AsyncMock())
 

@@ -97,7 +97,8 @@ async def test_a_short_grace_needs_purge_unless_nothing_is_deleted(coordinator: 
 async def test_concurrent_calls_without_purge_leave_pinned_and_last_snapshots(
     coordinator: Coordinator, seed: int
 ) -> None:
-    chance, snapshot_ids = random.Random(seed), [f"s{number}" for number in range(5)]
+    chance = random.Random(seed)
+    snapshot_ids = [f"s{number}" for number in range(5)]
     for number, snapshot_id in enumerate(snapshot_ids):
         coordinator.snapshot(snapshot_id, START + number * HOUR, chance.choice(["", "nightly"]))
     coordinator.snapshot("pinned", START, complete=False)

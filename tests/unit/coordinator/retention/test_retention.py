@@ -186,7 +186,8 @@ async def test_a_coordinator_clock_that_is_ahead_ages_no_snapshot(running: tuple
     await coordinator.add(within_ms=2 * HOUR)
     for number in range(3):
         coordinator.snapshot(f"s{number}", START + number * HOUR)
-    coordinator.cluster_time_ms, coordinator.time_ms = START + 2 * HOUR, START + 400 * DAY_MS
+    coordinator.cluster_time_ms = START + 2 * HOUR
+    coordinator.time_ms = START + 400 * DAY_MS
     assert (await client.apply("nightly")).removed == ["s0"]
 
 
@@ -200,7 +201,8 @@ async def test_a_long_plan_reads_each_manifest_a_few_times(
     # A file that has just been written has no version yet, and is not cached.
     objects = open_repository(coordinator.repository).objects
     await async_until(lambda: all(info.version for info in objects.list_objects("snapshots")))
-    read_manifest, reads = Repository.read_manifest, []
+    read_manifest = Repository.read_manifest
+    reads = []
     monkeypatch.setattr(Repository, "read_manifest", lambda *given: reads.append(given) or read_manifest(*given))
     assert len((await client.apply("nightly")).removed) == 29
     assert len(reads) < 5 * 30
@@ -394,7 +396,8 @@ def test_the_last_snapshot_of_each_day_stays():
 
 
 def test_snapshots_of_one_database_do_not_replace_those_of_all() -> None:
-    some, two = frozenset({"shop"}), frozenset({"shop", "crm"})
+    some = frozenset({"shop"})
+    two = frozenset({"shop", "crm"})
     snapshots = [
         RetentionCandidate("4", NOW, databases=some),
         RetentionCandidate("3", NOW - HOUR, databases=some),

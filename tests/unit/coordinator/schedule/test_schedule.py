@@ -44,7 +44,8 @@ def local(unix_ms: int, zone: ZoneInfo = BERLIN) -> datetime:
 
 def test_a_quarter_hourly_run_keeps_its_times_in_the_hour_that_occurs_twice():
     timing = Cron("*/15 * * * *", "Europe/Berlin")
-    at, seen = ms("2026-10-25T01:00"), []
+    at = ms("2026-10-25T01:00")
+    seen = []
     for _ in range(13):
         at = timing.find_next_ms(at)
         seen.append(at)
@@ -178,7 +179,8 @@ def test_alarm_is_raised_if_runs_are_due_before_retries():
     plan = Schedule(
         "often", FixedInterval(MINUTE), overlap=policies_pb2.OVERLAP_WAIT, retry=RunRetry(attempts=3, first_ms=HOUR)
     )
-    table, alarms = Timetable(0), 0
+    table = Timetable(0)
+    alarms = 0
     for minute in range(1, 10):
         table, decisions = table.tick(plan, minute * MINUTE)
         assert decisions == [StartRun(minute * MINUTE)]
@@ -232,12 +234,13 @@ def test_retries_of_a_manual_run_are_manual_and_scheduled_runs_are_not() -> None
 @settings(max_examples=examples(200), deadline=None)
 @given(st.data())
 def test_runs_never_overlap_and_every_due_time_is_decided(data):
-    overlap, missed = (
-        data.draw(st.sampled_from(policies_pb2.Overlap.values()[1:])),
-        data.draw(st.sampled_from(policies_pb2.Missed.values()[1:])),
-    )
+    overlap = data.draw(st.sampled_from(policies_pb2.Overlap.values()[1:]))
+    missed = data.draw(st.sampled_from(policies_pb2.Missed.values()[1:]))
     plan = Schedule("p", FixedInterval(HOUR), overlap=overlap, missed=missed, retry=RunRetry(1, MINUTE))
-    table, now, running, settled = Timetable(0), 0, False, set()
+    table = Timetable(0)
+    now = 0
+    running = False
+    settled = set()
     for _ in range(60):
         if running and data.draw(st.booleans()):
             how = data.draw(st.sampled_from([{"succeeded": True}, {"failed": True}, {}]))
@@ -260,7 +263,8 @@ def test_runs_never_overlap_and_every_due_time_is_decided(data):
 
 DAY = 24 * HOUR
 EPOCH = datetime(1970, 1, 1)  # noqa: DTZ001 - a wall calendar, which is in no zone
-FIRST, LAST = datetime(2026, 1, 1, tzinfo=UTC), datetime(2028, 1, 1, tzinfo=UTC)
+FIRST = datetime(2026, 1, 1, tzinfo=UTC)
+LAST = datetime(2028, 1, 1, tzinfo=UTC)
 # Offsets change at whole quarter hours, in UTC as on the wall.
 QUARTER = 15
 
@@ -309,7 +313,10 @@ class Wall:
 
 @cache
 def wall(zone: str) -> Wall:
-    tz, shown, after_gap, changes = ZoneInfo(zone), dict[int, list[int]](), dict[int, int](), list[int]()
+    tz = ZoneInfo(zone)
+    shown = dict[int, list[int]]()
+    after_gap = dict[int, int]()
+    changes = list[int]()
 
     @cache
     def compute_offset(quarter: int) -> int:
@@ -318,7 +325,8 @@ def wall(zone: str) -> Wall:
         assert not rest
         return quarters
 
-    quarter, before = int(FIRST.timestamp()) // 60 // QUARTER, None
+    quarter = int(FIRST.timestamp()) // 60 // QUARTER
+    before = None
     while quarter < int(LAST.timestamp()) // 60 // QUARTER:
         # No zone changes twice in 100 quarters.
         first = quarter - quarter % 100
@@ -328,7 +336,8 @@ def wall(zone: str) -> Wall:
         if before is not None and on_the_wall != before + 1:
             changes.append(quarter)
             after_gap.update(dict.fromkeys(range(before + 1, on_the_wall), quarter))
-        quarter, before = quarter + 1, on_the_wall
+        quarter = quarter + 1
+        before = on_the_wall
     return Wall(shown, after_gap, changes)
 
 
@@ -345,12 +354,16 @@ def members(field: str, minimum: int, maximum: int) -> set[int]:
 def iterate_cron_matches(expression: str) -> Iterator[int]:
     """Yield the minutes of the wall calendar that match, counted from 1970, a day to each side of the two years."""
     minute, hour, day, month, weekday = expression.split()
-    minutes, hours, months = members(minute, 0, 59), members(hour, 0, 23), members(month, 1, 12)
-    days, weekdays = members(day, 1, 31), {number % 7 for number in members(weekday, 0, 7)}
+    minutes = members(minute, 0, 59)
+    hours = members(hour, 0, 23)
+    months = members(month, 1, 12)
+    days = members(day, 1, 31)
+    weekdays = {number % 7 for number in members(weekday, 0, 7)}
     either = not day.startswith("*") and not weekday.startswith("*")
     at = FIRST.replace(tzinfo=None) - timedelta(days=1)
     while at < LAST.replace(tzinfo=None) + timedelta(days=1):
-        by_day, by_weekday = at.day in days, at.isoweekday() % 7 in weekdays
+        by_day = at.day in days
+        by_weekday = at.isoweekday() % 7 in weekdays
         if at.month in months and ((by_day or by_weekday) if either else (by_day and by_weekday)):
             midnight = (at - EPOCH) // timedelta(minutes=1)
             yield from (midnight + 60 * h + m for h in sorted(hours) for m in sorted(minutes))
@@ -387,8 +400,10 @@ def test_reference_handles_dst_changes(zone: str) -> None:
 @pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, ZONES), one_in=8))
 @pytest.mark.long
 def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> None:
-    due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
-    at, seen = unix_ms(FIRST) - 1, []
+    due = compute_reference_times(expression, zone)
+    timing = Cron(expression, zone)
+    at = unix_ms(FIRST) - 1
+    seen = []
     while (at := timing.find_next_ms(at)) < unix_ms(LAST):
         assert not seen or at > seen[-1]
         seen.append(at)
@@ -397,7 +412,8 @@ def test_cron_matches_reference_for_two_years(expression: str, zone: str) -> Non
 
 @pytest.mark.parametrize(("expression", "zone"), sample(itertools.product(EXPRESSIONS, CHANGING), one_in=14))
 def test_next_and_previous_times_are_correct_around_dst_changes(expression: str, zone: str) -> None:
-    due, timing = compute_reference_times(expression, zone), Cron(expression, zone)
+    due = compute_reference_times(expression, zone)
+    timing = Cron(expression, zone)
     for change in wall(zone).changes:
         around = change * QUARTER * MINUTE
         # In the middle of a minute, and on it; odd steps, so that over both sides each minute of the hour comes by.
@@ -418,7 +434,9 @@ def _difference(seen: list[int] | tuple[int, ...], due: list[int], zone: str, as
 
 
 def test_interval_ignores_dst_changes() -> None:
-    timing, at, seen = FixedInterval(6 * HOUR, anchor_ms=unix_ms(FIRST) + 17 * MINUTE), unix_ms(FIRST), []
+    timing = FixedInterval(6 * HOUR, anchor_ms=unix_ms(FIRST) + 17 * MINUTE)
+    at = unix_ms(FIRST)
+    seen = []
     while (at := timing.find_next_ms(at)) < unix_ms(LAST):
         seen.append(at)
     assert seen == list(range(unix_ms(FIRST) + 17 * MINUTE, unix_ms(LAST), 6 * HOUR))
@@ -427,7 +445,8 @@ def test_interval_ignores_dst_changes() -> None:
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/Santiago"])
 @pytest.mark.long
 def test_jitter_moves_every_run_by_the_same_time(zone: str) -> None:
-    due, offsets = compute_reference_times("30 2 * * *", zone), set[int]()
+    due = compute_reference_times("30 2 * * *", zone)
+    offsets = set[int]()
     for number in range(20):
         plan = Schedule(f"policy-{number}", Cron("30 2 * * *", zone), jitter_ms=50 * MINUTE)
         moments = list_next_times(plan, unix_ms(FIRST) - DAY, 360)
@@ -481,12 +500,17 @@ def simulate_reference(
     due: list[int], life: Scenario, overlap: policies_pb2.Overlap.ValueType, missed: policies_pb2.Missed.ValueType
 ) -> list[tuple[int, int]]:
     """Return (when, of which moment) each run begins, by what docs/guide/backups.md says and nothing else."""
-    runs, end, waiting, cancelled = list[tuple[int, int]](), 0, 0, False
+    runs = list[tuple[int, int]]()
+    end = 0
+    waiting = 0
+    cancelled = False
 
     def begin(at: int, moment: int) -> None:
         nonlocal end, waiting, cancelled
         runs.append((at, moment))
-        end, waiting, cancelled = life.looked_at(at + life.takes(at)), 0, False
+        end = life.looked_at(at + life.takes(at))
+        waiting = 0
+        cancelled = False
 
     for seen, together in itertools.groupby(due, life.looked_at):
         moment = list(together)[-1]
@@ -499,7 +523,8 @@ def simulate_reference(
         elif overlap != policies_pb2.OVERLAP_SKIP:
             waiting = moment
             if overlap == policies_pb2.OVERLAP_CANCEL and not cancelled:
-                end, cancelled = min(end, life.looked_at(seen + life.cancel_ms)), True
+                end = min(end, life.looked_at(seen + life.cancel_ms))
+                cancelled = True
     if waiting and end < unix_ms(LAST):
         begin(end, waiting)
     return runs
@@ -507,8 +532,11 @@ def simulate_reference(
 
 def simulate_scenario(plan: Schedule, life: Scenario) -> tuple[list[tuple[int, int]], set[int]]:
     """Let a timetable live, looking when it asks to and when a run ends; return its runs, and what it skipped."""
-    table, now, end = Timetable(unix_ms(FIRST) - 1), unix_ms(FIRST) - 1, 0
-    runs, skipped = list[tuple[int, int]](), set[int]()
+    table = Timetable(unix_ms(FIRST) - 1)
+    now = unix_ms(FIRST) - 1
+    end = 0
+    runs = list[tuple[int, int]]()
+    skipped = set[int]()
     while True:
         wake = table.compute_wake_ms(plan)
         assert wake is not None
@@ -552,7 +580,8 @@ def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
     overlap: policies_pb2.Overlap.ValueType, missed: policies_pb2.Missed.ValueType
 ) -> None:
     for number, ((expression, longest_ms), zone) in enumerate(LIVES_TRIED):
-        due, life = compute_reference_times(expression, zone), make_scenario(zone, longest_ms, seed=number)
+        due = compute_reference_times(expression, zone)
+        life = make_scenario(zone, longest_ms, seed=number)
         runs, skipped = simulate_scenario(Schedule("p", Cron(expression, zone), overlap=overlap, missed=missed), life)
         assert runs == simulate_reference(due, life, overlap, missed)
         # Nothing is forgotten without a word, but what was still to be decided when the two years were over.
@@ -562,12 +591,16 @@ def test_two_years_with_an_absent_coordinator_and_runs_that_take_too_long(
 
 
 def test_two_years_of_failures_are_retried_as_configured_and_raise_alarms() -> None:
-    zone, rng = "Europe/Berlin", random.Random(7)
+    zone = "Europe/Berlin"
+    rng = random.Random(7)
     due = compute_reference_times("30 2 * * *", zone)
     # How many attempts of each night fail; four are made.
     failing = {moment: rng.choice([0, 0, 0, 1, 3, 4]) for moment in due}
     plan = Schedule("p", Cron("30 2 * * *", zone), retry=RunRetry(attempts=3, first_ms=10 * MINUTE, max_ms=HOUR))
-    table, attempts, alarms, failures = Timetable(unix_ms(FIRST) - 1), list[tuple[int, int]](), list[int](), 0
+    table = Timetable(unix_ms(FIRST) - 1)
+    attempts = list[tuple[int, int]]()
+    alarms = list[int]()
+    failures = 0
     while (now := table.compute_wake_ms(plan)) is not None and now < unix_ms(LAST):
         table, decisions = table.tick(plan, now)
         [start] = decisions
@@ -576,7 +609,8 @@ def test_two_years_of_failures_are_retried_as_configured_and_raise_alarms() -> N
         failed = start.attempt < failing[start.due_ms]
         table, decisions = table.end_run(plan, now + MINUTE, succeeded=not failed, failed=failed)
         alarms += [one.due_ms for one in decisions if isinstance(one, RaiseAlarm)]
-    expected, expected_alarms = list[tuple[int, int]](), list[int]()
+    expected = list[tuple[int, int]]()
+    expected_alarms = list[int]()
     for moment in due:
         # Where the nights before have failed altogether, one more failure is one too many: it waits for the next night.
         for attempt in range(4):

@@ -30,7 +30,8 @@ def site(tmp_path: Path) -> CopierFixture:
 
 
 async def test_snapshots_are_copied_but_not_again_after_pruning(site: CopierFixture) -> None:
-    first, second = await site.backup(10), await site.backup(20)
+    first = await site.backup(10)
+    second = await site.backup(20)
     await site.backup(25, policy="")
     assert await site.copy() == sorted([first, second])
     policy = await site.policy()
@@ -66,7 +67,8 @@ async def test_damaged_snapshot_does_not_block_other_copies(
     site: CopierFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first, damaged, third = [await site.backup(index) for index in (10, 20, 30)]
-    order, real = list[str](), copier.copy_snapshot
+    order = list[str]()
+    real = copier.copy_snapshot
 
     def copy(source: Repository, target: Repository, one: Manifest, *options: Any) -> bool:
         order.append(one.snapshot_id)
@@ -149,7 +151,9 @@ async def test_encrypted_snapshots_need_an_encrypted_copy(
 
 
 async def test_copy_stops_when_leadership_is_lost(site: CopierFixture, monkeypatch: pytest.MonkeyPatch) -> None:
-    began, ended, may_continue = list[str](), list[str](), ThreadGate()
+    began = list[str]()
+    ended = list[str]()
+    may_continue = ThreadGate()
 
     def copy(
         _source: Repository, _target: Repository, one: Manifest, progress: Callable[[int, int], None], _limit: object

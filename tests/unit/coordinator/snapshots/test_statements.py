@@ -74,13 +74,15 @@ def world(tmp_path: Path) -> Iterator[World]:
 
 
 async def test_an_undo_waits_until_the_archive_has_its_statement(world: World) -> None:
-    statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 4
+    statement_id = world.site.run("INSERT INTO Note SET n = 1")
+    world.requests_until_flush = 4
     request = await world.resolve_undo(statement_id)
     assert (request.database, request.undo.resolved.total.created) == (NAME, 1)
 
 
 async def test_a_recovery_waits_until_the_archive_has_its_statement(world: World) -> None:
-    statement_id, world.requests_until_flush = world.site.run("INSERT INTO Note SET n = 1"), 2
+    statement_id = world.site.run("INSERT INTO Note SET n = 1")
+    world.requests_until_flush = 2
     request = RecoverRequest(at=RecoveryTarget(before_statement=statement_id))
     _, point = await world.search.find_point(world, request, Lineage("c1", ""))
     assert ChangePosition.from_message(point.position) < world.site.position

@@ -102,7 +102,8 @@ async def test_remapped_links_connect_the_same_records(
         add_database(cluster, "x", [], taken)
     report = await import_database(cluster.async_client, path, "x", options)
     assert report.dangling == 0
-    before, after = read_exported_documents(path), read_documents(cluster, "x")
+    before = read_exported_documents(path)
+    after = read_documents(cluster, "x")
     # Every document as a whole, with names where links are.
     ours, theirs = (
         sorted(repr(replace_links_with_names(one, side, field)) for one in side.values()) for side in (after, before)
@@ -133,7 +134,9 @@ async def test_links_of_every_form_are_remapped(cluster: InProcessCluster, tmp_p
     )
     report = await import_database(cluster.async_client, path, "x", ALL_NEW)
     found = read_documents(cluster, "x")
-    one, two, end = RID(4, 0), RID(4, 1), RID(5, 0)
+    one = RID(4, 0)
+    two = RID(4, 1)
+    end = RID(5, 0)
     assert report.moved_clusters == {14: 4, 15: 5}
     # Text stays what it is, in a STRING as in a field of no type.
     assert (found[one]["code"], found[end]["words"]["text"]) == ("#15:9", "#15:9")
@@ -257,7 +260,8 @@ def test_byte_replacement_and_parsed_remapping_agree(document: dict[str, Any], e
     assert json.loads(quick) == json.loads(format_json(careful))
 
 
-DOCUMENT_KIND, BLOB = RecordKind.RECORD_KIND_DOCUMENT, RecordKind.RECORD_KIND_BLOB
+DOCUMENT_KIND = RecordKind.RECORD_KIND_DOCUMENT
+BLOB = RecordKind.RECORD_KIND_BLOB
 WALK = LinkWalker({"A": {"b": "LINKLIST"}})
 NUMBERS = st.integers(-2, 12).map(str) | st.sampled_from(
     ["", "007", "18446744073709551615", "18446744073709551616", "٥"]
@@ -358,7 +362,8 @@ def test_links_in_mixed_collections_are_remapped() -> None:
 
 
 CASES = ROOT / "tests" / "compat" / "interop" / "cases"
-LINK, R = "#14:0", RID(14, 0)
+LINK = "#14:0"
+R = RID(14, 0)
 
 
 def add_link_types(
@@ -494,7 +499,8 @@ async def test_comparison_distinguishes_links_from_strings() -> None:
 
 @pytest.mark.parametrize("security", [None, True])
 async def test_links_are_remapped_in_export_for_another_version(tmp_path: Path, security: bool | None) -> None:
-    cluster, path = InProcessCluster(), tmp_path / "x.json"
+    cluster = InProcessCluster()
+    path = tmp_path / "x.json"
     await import_database(cluster.async_client, CASES / "links-cluster4-1.7.json", "x")
     options = ExportOptions(engine=ENGINES["2.2"], security=security)
     await export_database(cluster.async_client.raw, "x", path, options=options, gzip=False)

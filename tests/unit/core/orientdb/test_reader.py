@@ -329,7 +329,8 @@ PIECES = [
 def corrupt_randomly(dice: random.Random) -> bytes:
     data = bytearray(BASE)
     for _ in range(dice.randrange(1, 4)):
-        at, end = dice.randrange(len(data)), dice.choice([0, 1, 1, 2, dice.randrange(40)])
+        at = dice.randrange(len(data))
+        end = dice.choice([0, 1, 1, 2, dice.randrange(40)])
         if dice.random() < 0.1:
             start = dice.randrange(len(data))
             data[at:at] = data[start : start + dice.randrange(60)]

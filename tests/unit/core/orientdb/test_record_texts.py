@@ -67,7 +67,8 @@ def test_native_parser_accepts_any_key_order_and_white_space() -> None:
 @pytest.mark.timeout(60)
 def test_long_lists_of_field_types_take_no_quadratic_time() -> None:
     names = [f"f{number}" for number in range(200_000)]
-    fields, entries = ",".join(f'"{name}":"#1:1"' for name in names), [f"{name}=x" for name in names]
+    fields = ",".join(f'"{name}":"#1:1"' for name in names)
+    entries = [f"{name}=x" for name in names]
     types = ",".join(f'"@fieldTypes":"{text}"' for text in map(",".join, (entries, entries[::-1])))
     records, *_ = parse_natively(f'{{"@rid":"#1:1",{fields},{types}}}')
     assert len(records) == 1
@@ -199,7 +200,8 @@ records = st.builds(
 def format_in_python(
     found: list[Record], wanted: list[int] | None, ids: ClusterIdMapper
 ) -> tuple[bytes, list[tuple[int, int]]]:
-    texts, counts = [], []
+    texts = []
+    counts = []
     for one in found:
         if (one.cluster, one.position) in ENGINE_RECORD_STUBS or (wanted is not None and one.cluster not in wanted):
             continue
@@ -319,7 +321,8 @@ async def import_records(
 
 
 def test_date_text_is_parsed_to_milliseconds() -> None:
-    utc, rome = ZoneInfo("UTC"), ZoneInfo("Europe/Rome")
+    utc = ZoneInfo("UTC")
+    rome = ZoneInfo("Europe/Rome")
     assert parse_date_ms("2014-05-13 16:53:20:123", utc) == 1_400_000_000_123
     assert parse_date_ms("2014-05-13 16:53:20", utc) == 1_400_000_000_000
     assert parse_date_ms("2014-05-13", utc) == 1_399_939_200_000

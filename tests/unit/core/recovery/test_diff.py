@@ -149,7 +149,8 @@ def test_diff_and_recovery_agree_about_numbers(old: str, new: str, differs: bool
 
 
 def test_schema_changes_are_named_without_the_clusters_of_their_classes() -> None:
-    old, new = build_definition({1: "A", 2: "B"}), build_definition({1: "A", 3: None})
+    old = build_definition({1: "A", 2: "B"})
+    new = build_definition({1: "A", 3: None})
     old.indexes.append(IndexDefinition(name="B.n", class_name="B", id=1))
     new.classes[0].properties.append(PropertyDefinition(name="n", type="LONG"))
     diff = DatabaseDiff(PointView(MemoryPointDatabase(old, [])), PointView(MemoryPointDatabase(new, [])))

@@ -68,8 +68,10 @@ def flip(path: Path, offset: int) -> None:
 @pytest.mark.parametrize("encrypted", [False, pytest.param(True, marks=pytest.mark.long)])
 @pytest.mark.parametrize("kind", ["missing", "missing group", "swapped", "cut", "extended", "changed", "foreign"])
 def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str, encrypted: bool) -> None:
-    key, chooser = generate_key() if encrypted else "", random.Random(f"{kind}{encrypted}")
-    repository, root = create(tmp_path / "repository", key), tmp_path / "repository"
+    key = generate_key() if encrypted else ""
+    chooser = random.Random(f"{kind}{encrypted}")
+    repository = create(tmp_path / "repository", key)
+    root = tmp_path / "repository"
     fill(repository)
     copy = create(tmp_path / "copy")
     copy_archive(Archive(repository, CLUSTER), Archive(copy, CLUSTER))
@@ -80,7 +82,8 @@ def test_damage_in_the_middle_is_reported_and_repaired(tmp_path: Path, kind: str
         end = other.append(end, [change], ChangePosition(change.position.index, 0), 0)
     for number in (chooser.choice([1, 2, 3]), chooser.choice([4, 7, 8, 11])):
         name = archive_format.format_change_file_name(CLUSTER, number)
-        path, size = root / name, (root / name).stat().st_size
+        path = root / name
+        size = (root / name).stat().st_size
         neighbour = root / archive_format.format_change_file_name(CLUSTER, number + 1)
         damage: dict[str, Callable[[], object]] = {
             "missing": path.unlink,
@@ -150,7 +153,8 @@ def test_a_time_between_the_first_snapshot_and_a_late_first_file_is_restorable(t
 
 
 def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Path) -> None:
-    source, target = fill(create(tmp_path / "source")), Archive(create(tmp_path / "target", generate_key()), CLUSTER)
+    source = fill(create(tmp_path / "source"))
+    target = Archive(create(tmp_path / "target", generate_key()), CLUSTER)
 
     def fail(_done: int, _total: int) -> None:
         raise InterruptedError
@@ -170,7 +174,8 @@ def test_a_copy_continues_after_any_failure_and_has_the_same_window(tmp_path: Pa
 
 
 def test_a_copy_passes_damage_and_refuses_another_archive(tmp_path: Path) -> None:
-    source, target = fill(create(tmp_path / "source")), Archive(create(tmp_path / "target"), CLUSTER)
+    source = fill(create(tmp_path / "source"))
+    target = Archive(create(tmp_path / "target"), CLUSTER)
     source.repository.objects.delete(source.format_name(7))
     with pytest.raises(DamagedObject, match=r"007\.changes"):
         copy_archive(source, target)
@@ -184,7 +189,8 @@ def test_a_copy_passes_damage_and_refuses_another_archive(tmp_path: Path) -> Non
 
 def test_a_copy_refuses_a_target_whose_other_archive_has_more_files(tmp_path: Path) -> None:
     """The policy has got a new first repository, whose archive counts from 0 again."""
-    old, target = fill(create(tmp_path / "old")), Archive(create(tmp_path / "target"), CLUSTER)
+    old = fill(create(tmp_path / "old"))
+    target = Archive(create(tmp_path / "target"), CLUSTER)
     copy_archive(old, target)
     new = write_archive(create(tmp_path / "new"), CLUSTER, [make_change(21)], after=ChangePosition(20))
     with pytest.raises(RepositoryUnusable, match="Copy to another repository"):
@@ -287,7 +293,8 @@ def test_pruning_continues_past_a_file_that_cannot_be_deleted(tmp_path: Path, im
 @pytest.mark.parametrize("deletions", [0, 1, 3, 5, 7])
 def test_pruning_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deletions: int) -> None:
     archive = fill(repository := create(tmp_path))
-    delete, allowed = repository.objects.delete, iter(range(deletions))
+    delete = repository.objects.delete
+    allowed = iter(range(deletions))
 
     def delete_or_die(name: str) -> None:
         if next(allowed, None) is None:
@@ -305,7 +312,8 @@ def test_pruning_continues_after_a_crash(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_writers_and_readers_follow_a_rotation_of_the_keys(tmp_path: Path) -> None:
-    key, leaked_key = generate_key(), generate_key()
+    key = generate_key()
+    leaked_key = generate_key()
     create_repository(str(tmp_path), {"cluster": key, "leaked": leaked_key}, 1)
     writer, reader, thief = (open_repository(tmp_path, key=text) for text in (key, key, leaked_key))
     write_archive(writer, CLUSTER, CHANGES[:3])
@@ -320,7 +328,8 @@ def test_writers_and_readers_follow_a_rotation_of_the_keys(tmp_path: Path) -> No
 
 
 def test_the_commands_cover_change_files(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    source, target = str(tmp_path / "source"), str(tmp_path / "target")
+    source = str(tmp_path / "source")
+    target = str(tmp_path / "target")
     archive = fill(repository := create(tmp_path / "source"))
     publish_empty_snapshot(repository, CLUSTER, 1)
     change_bytes = sum(path.stat().st_size for path in tmp_path.rglob("*.changes"))

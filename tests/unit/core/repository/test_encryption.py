@@ -28,7 +28,8 @@ from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
 
-CLUSTER, RECOVERY = generate_key(), generate_key()
+CLUSTER = generate_key()
+RECOVERY = generate_key()
 
 
 def build_store() -> MemoryStore:
@@ -42,7 +43,8 @@ def build_store() -> MemoryStore:
 def root(tmp_path: Path) -> Path:
     """The directory of an encrypted repository with two snapshots. The second one has a delta."""
     create_repository(str(tmp_path / "r"), {"cluster": CLUSTER, "recovery": RECOVERY}, 1)
-    repository, store = opened(tmp_path / "r"), build_store()
+    repository = opened(tmp_path / "r")
+    store = build_store()
     take_snapshot(store, repository, "s1")
     store.put(1, 3, 0, b'{"name":"a text that nobody may read"}')
     assert take_snapshot(store, repository, "s2")[0].totals.delta_pages
@@ -84,7 +86,8 @@ def changes(objects: dict[Path, bytes]) -> Iterator[tuple[Path, bytes | None]]:
 
 def restored(root: Path) -> dict[str, list[bytes]]:
     """Return the records of all snapshots that can be restored."""
-    repository, found = opened(root), {}
+    repository = opened(root)
+    found = {}
     for snapshot_id in ("s1", "s2"):
         with suppress(DamagedObject, UnknownSnapshot):
             point = RecoveryPoint(repository, repository.read_manifest(snapshot_id))
@@ -96,7 +99,8 @@ def restored(root: Path) -> dict[str, list[bytes]]:
 @pytest.mark.usefixtures("no_power_is_lost")
 def test_each_change_of_an_object_is_found_and_no_wrong_data_is_restored(root: Path) -> None:
     objects = {path: path.read_bytes() for path in sorted(root.rglob("?*.*"))}
-    needed_to_open, right = {"format.json", opened(root).encrypted.keyring.slot}, restored(root)
+    needed_to_open = {"format.json", opened(root).encrypted.keyring.slot}
+    right = restored(root)
     assert right.keys() == {"s1", "s2"}
     keys = [data for path, data in objects.items() if path.parent.name == "keys"]
     for path, data in changes(objects):

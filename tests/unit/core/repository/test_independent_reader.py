@@ -50,7 +50,8 @@ class Objects:
         repository = unseal((root / "format.json").read_bytes())
         for path in root.glob("keys/*.json"):
             slot = unseal(path.read_bytes())
-            salt, wrapped = base64.b64decode(slot["salt"]), base64.b64decode(slot["master_keys"])
+            salt = base64.b64decode(slot["salt"])
+            wrapped = base64.b64decode(slot["master_keys"])
             if slot["passphrase"]:
                 derived = Argon2id(salt=salt, length=32, iterations=3, lanes=4, memory_cost=64 * 1024).derive(
                     key.encode()
@@ -77,7 +78,9 @@ class Objects:
         if not self.keys:
             return data
         assert data[:4] == b"QEN\x01"
-        key, salt, rest = self.keys[data[4:12]], data[12:44], data[44:]
+        key = self.keys[data[4:12]]
+        salt = data[12:44]
+        rest = data[44:]
         cipher = AESGCM(keyed(keyed(key, b"content"), salt + name.encode()))
         chunks = [rest[start : start + CHUNK] for start in range(0, len(rest), CHUNK)]
         return b"".join(
@@ -100,7 +103,8 @@ def segment_bodies(segment: bytes) -> dict[int, bytes]:
     assert magic == b"QSG\x01"
     positions = struct.unpack_from(f">{count}H", segment, 8)
     lengths = struct.unpack_from(f">{count}I", segment, 8 + 7 * count)
-    start, bodies = 8 + 11 * count, {}
+    start = 8 + 11 * count
+    bodies = {}
     for position, length in zip(positions, lengths, strict=True):
         bodies[position] = segment[start : start + length]
         start += length
@@ -132,7 +136,8 @@ def read_frame(
 ) -> bytes:
     """snapshot.md, "Pack", "Frames" and "Deltas"."""
     data = objects.get("packs", pack.hex(), "pack")
-    frame, entry_digest = data[offset : offset + length], digest
+    frame = data[offset : offset + length]
+    entry_digest = digest
     if base:
         assert frame[:4] == b"QDR\x01"
         segment = apply_delta(base, zstd.decompress(frame[4:]))
@@ -152,7 +157,8 @@ def read(objects: Objects, snapshot_id: str) -> Bodies:
     table = objects.get("tables", manifest["table"]["digest"], "table")
     assert table[:4] == b"QPT" + bytes([min(manifest["format"], 2)])
     databases, packs, rows = msgspec.msgpack.decode(lz4.frame.LZ4FrameDecompressor().decompress(table[4:]))
-    leaves, bodies = [], {}
+    leaves = []
+    bodies = {}
     for number, cluster, page, index, digest, _, raw_length, pack, offset, length, *rest in rows:
         base = b""
         if len(rest) > 2 and rest[2]:
@@ -178,7 +184,8 @@ def read(objects: Objects, snapshot_id: str) -> Bodies:
 def test_format_documentation_suffices_to_read_repository(tmp_path: Path, key: str) -> None:
     keys = {"one": key, "other": generate_key()} if key else {}
     create_repository(str(tmp_path / "r"), keys, 1, compression="zstd" if key else "lz4")
-    repository, store = open_repository(tmp_path / "r", key=key), build_sample_store(pages=2)
+    repository = open_repository(tmp_path / "r", key=key)
+    store = build_sample_store(pages=2)
     take_snapshot(store, repository, "s1")
     store.put(1, 3, 5, b"x" * 100_000)
     store.put(1, 9, 7, b"changed")

@@ -34,7 +34,9 @@ from tests.support.repository.timeouts import set_store_timeouts
 from tests.support.repository.verification import verify_snapshot
 
 KEY = generate_key()
-BACKUPS, PAGES, PAGE_BYTES = 6, 120, 10_000
+BACKUPS = 6
+PAGES = 120
+PAGE_BYTES = 10_000
 
 
 def test_database_has_its_definition_pages_and_records(tmp_path: Path) -> None:
@@ -77,7 +79,9 @@ class AgedSnapshot(NamedTuple):
 
 @pytest.fixture(scope="module")
 def aged(tmp_path_factory: pytest.TempPathFactory) -> AgedSnapshot:
-    root, store, random = tmp_path_factory.mktemp("aged"), build_sample_store(pages=0), Random(1)
+    root = tmp_path_factory.mktemp("aged")
+    store = build_sample_store(pages=0)
+    random = Random(1)
     create_repository(str(root), {"cluster": KEY}, 1)
     for number in range(BACKUPS):
         for page in random.sample(range(PAGES), PAGES // 5) if number else range(PAGES):
@@ -99,7 +103,8 @@ def test_requests_follow_the_packs_and_not_the_pages(aged: AgedSnapshot) -> None
 
 
 def test_requests_for_deltas_follow_the_packs_too(aged: AgedSnapshot, tmp_path: Path) -> None:
-    root, store = shutil.copytree(aged.root, tmp_path / "copy"), copy.deepcopy(aged.store)
+    root = shutil.copytree(aged.root, tmp_path / "copy")
+    store = copy.deepcopy(aged.store)
     for page in range(PAGES):
         store.put(1, 3, page * PAGE_POSITIONS + 1, b"%d" % page)
     manifest, _ = take_snapshot(store, open_repository(root, key=KEY), "s9")
@@ -111,7 +116,9 @@ def test_requests_for_deltas_follow_the_packs_too(aged: AgedSnapshot, tmp_path: 
 
 def test_requests_run_in_parallel(aged: AgedSnapshot) -> None:
     point, objects = aged.open()
-    database, threads, enough = point.open_database("world"), set(), threading.Event()
+    database = point.open_database("world")
+    threads = set()
+    enough = threading.Event()
 
     def wait_for_other_requests() -> None:
         threads.add(threading.get_ident())
@@ -130,7 +137,8 @@ def test_reader_is_one_window_ahead_and_no_more(aged: AgedSnapshot, monkeypatch:
         monkeypatch.setattr(pack_reads, name, int((window_pages + 0.9) * PAGE_BYTES))
     monkeypatch.setattr(pack_reads, "MAX_GAP_BYTES", 0)
     point, _ = aged.open()
-    rows, planned = point.list_rows("world")[1:], []
+    rows = point.list_rows("world")[1:]
+    planned = []
     segments = point.read_segments(planned.append(row) or row for row in rows)  # type: ignore[func-returns-value]
     for used, _ in enumerate(segments):
         assert len(planned) <= used + 2 * window_pages + 1
@@ -174,7 +182,8 @@ def test_damage_between_two_segments_stops_only_the_verification(aged: AgedSnaps
     first_pack = max(aged.manifest.packs, key=lambda pack: pack.size).digest
     rows = [row for row in point.table.rows if point.table.packs[row.pack].hex() == first_pack]
     # The fifth chunk of the encryption is in a gap that a request would span.
-    start, end = 4 << 16, 5 << 16
+    start = 4 << 16
+    end = 5 << 16
     rows = [row for row in rows if not start - row.stored_length < row.offset < end]
     assert any(read.start < start < read.end for read in pack_reads.plan_reads(rows))
     stored_name = point.repository.objects.to_stored_name(storage.format_pack_name(first_pack))

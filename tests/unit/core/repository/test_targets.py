@@ -30,7 +30,8 @@ from tests.support.errors import raises_error
 from tests.support.nodes.entries import alter, body, create, new_class, new_database, update, write
 from tests.support.repository.archived import START_MS, ArchivedReplica
 
-END, WRONG = RecoveryTarget(end=True), "00000000000000ab"
+END = RecoveryTarget(end=True)
+WRONG = "00000000000000ab"
 
 
 @pytest.fixture
@@ -57,7 +58,8 @@ def test_time_without_a_zone_is_local_and_never_ambiguous() -> None:
     ("text", "seconds"), [("10 minutes ago", 600), ("1h30m ago", 5400), ("1 Day 2 sec ago", 86402)]
 )
 def test_relative_time(text: str, seconds: int) -> None:
-    before_ms, time_ms = clock_ms(), parse_target(text).time_ms
+    before_ms = clock_ms()
+    time_ms = parse_target(text).time_ms
     assert before_ms <= time_ms + seconds * 1000 <= clock_ms()
 
 

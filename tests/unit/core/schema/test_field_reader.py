@@ -26,7 +26,8 @@ VALUES = st.recursive(
 def find_violation(definition: PropertyDefinition, old_body: bytes, new_body: bytes, further_values: int) -> str:
     constraints = compile_constraints([ClassDefinition(name="A", properties=[definition])])
     padding = b'{"other":%b,' % json.dumps([0] * further_values).encode()
-    old_body, new_body = padding + old_body[1:], padding + new_body[1:]
+    old_body = padding + old_body[1:]
+    new_body = padding + new_body[1:]
     read = make_field_reader(["k", "absent"], {"k"})
     for body in (old_body, new_body):
         class_name, (value, absent) = read(body)

@@ -40,7 +40,9 @@ from tests.support.nodes.entries import BLOB, DOCUMENT, Replica, alter, create_i
 from tests.support.sampling import examples
 
 # The record clusters of the class Item, of records without a class, and of a running merge.
-ITEMS, CLASSLESS, MERGED = 6, 3, 7
+ITEMS = 6
+CLASSLESS = 3
+MERGED = 7
 OLD_ENGINE = ExportOptions(engine=parse_engine_version("2.2"))
 INVALID = {
     '"@rid":"#6:0"': "@rid is not allowed in a body",

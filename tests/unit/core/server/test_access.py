@@ -94,7 +94,8 @@ def test_a_user_is_limited_to_databases_and_never_reads_the_coordinators_state()
     ],
 )
 def test_user_of_one_database_cannot_use_what_belongs_to_the_cluster(method: str) -> None:
-    right, roles = get_required_right(f"/quiesce.v1.{method}"), list(ROLE_RIGHTS)
+    right = get_required_right(f"/quiesce.v1.{method}")
+    roles = list(ROLE_RIGHTS)
     Caller.from_user(User(roles=roles)).require_right(right)
     with pytest.raises(NotAllowed, match="in all databases"):
         Caller.from_user(User(roles=roles, databases=["shop"])).require_right(right)
@@ -152,7 +153,8 @@ async def test_child_process_of_a_coordinator_names_its_user(
 
 
 async def test_verified_token_ends_with_its_authority(certificates: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory, trusted = certificates / "node-2", [certificates / "ca.crt"]
+    directory = certificates / "node-2"
+    trusted = [certificates / "ca.crt"]
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key", 3_600)
     authorizer = Authorizer(lambda: trusted[-1].read_bytes())
     assert (await authenticate(authorizer, token)).name == "node-2"
@@ -165,7 +167,8 @@ async def test_verified_token_ends_with_its_authority(certificates: Path, monkey
 
 
 def test_invalid_signed_tokens_are_refused(certificates: Path) -> None:
-    directory, authority = certificates / "node-2", (certificates / "ca.crt").read_bytes()
+    directory = certificates / "node-2"
+    authority = (certificates / "ca.crt").read_bytes()
     token = signed_tokens.sign_token(directory / "tls.crt", directory / "tls.key")
     header = jwt.get_unverified_header(token)
     stolen = jwt.encode(
@@ -217,7 +220,8 @@ async def audit_call(method: str, request: Message, caller: Caller | None, error
 
 
 async def test_audit_entry_has_user_call_and_source() -> None:
-    admin, reader = Caller("ada", ROLE_RIGHTS[ROLE_ADMIN]), Caller("bob", ROLE_RIGHTS[ROLE_READER])
+    admin = Caller("ada", ROLE_RIGHTS[ROLE_ADMIN])
+    reader = Caller("bob", ROLE_RIGHTS[ROLE_READER])
     dropped = await audit_call("Databases/Drop", DropDatabaseRequest(name="shop"), admin)
     assert (dropped.chain, dropped.user, dropped.source) == (AUDIT_CHAIN_CALLS, "ada", "fd00::7")
     assert (dropped.call, dict(dropped.subject), dropped.result) == ("Databases/Drop", {"name": "shop"}, "OK")
@@ -229,7 +233,8 @@ async def test_audit_entry_has_user_call_and_source() -> None:
 
 async def test_an_assertion_needs_the_right_to_read_its_database_and_is_audited() -> None:
     assertions = [Assertion(database="shop", query="SELECT a = 'secret' FROM V")]
-    spec, operator_rights = PolicySpec(assertions=assertions), ROLE_RIGHTS[ROLE_OPERATOR]
+    spec = PolicySpec(assertions=assertions)
+    operator_rights = ROLE_RIGHTS[ROLE_OPERATOR]
     reading_rights = operator_rights | ROLE_RIGHTS[ROLE_READER]
     for method, request in (
         ("Policies/Create", CreatePolicyRequest(spec=spec)),
@@ -280,7 +285,8 @@ async def test_token_expiry_in_mutating_stream_is_not_reported_as_not_applied(
 
 @in_virtual_time
 async def test_running_export_survives_long_applies_but_not_a_lasting_partition() -> None:
-    clock, ada = asyncio.get_running_loop().time, Caller("ada", ROLE_RIGHTS[ROLE_READER])
+    clock = asyncio.get_running_loop().time
+    ada = Caller("ada", ROLE_RIGHTS[ROLE_READER])
 
     async def confirm_token(*_: object) -> Caller:
         # The cluster answers once, shortly before the grace ends.

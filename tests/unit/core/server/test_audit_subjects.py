@@ -53,7 +53,8 @@ def test_no_request_has_a_secret_that_the_log_would_show() -> None:
             for field in message.fields:
                 yield from list_fields(field.message_type, seen) if field.message_type else (field,)
 
-    seen, pool = set[Descriptor](), descriptor_pool.Default()
+    seen = set[Descriptor]()
+    pool = descriptor_pool.Default()
     methods = [pool.FindMethodByName(method.strip("/").replace("/", ".")) for method in list_methods()]
     texts = {
         field.name
@@ -69,7 +70,8 @@ class Call:
     """A context whose address is lost when the call is cancelled, as in gRPC."""
 
     def __init__(self, forwarded: str = "") -> None:
-        self.address, self._forwarded = "ipv4:10.0.0.7:5000", forwarded
+        self.address = "ipv4:10.0.0.7:5000"
+        self._forwarded = forwarded
 
     def peer(self) -> str:
         return self.address

@@ -26,7 +26,8 @@ def everything(trail: AuditTrail) -> list[AuditEntry]:
 
 def test_equal_refusals_get_one_entry_per_minute() -> None:
     now = [0]
-    trail, counts = AuditTrail(lambda: now[0]), []
+    trail = AuditTrail(lambda: now[0])
+    counts = []
     for now[0] in range(60_000, 241_000, 1_000):
         trail.count_refusal(refusal())
         counts += [entry.count for entry in trail.pop_batch()]
@@ -35,7 +36,8 @@ def test_equal_refusals_get_one_entry_per_minute() -> None:
 
 def test_a_flood_from_many_sources_takes_bounded_space() -> None:
     now_ms = 60_000
-    trail, taken = AuditTrail(lambda: now_ms), []
+    trail = AuditTrail(lambda: now_ms)
+    taken = []
     for number in range(10_000):
         trail.count_refusal(refusal(f"10.0.{number // 250}.{number % 250}"))
         if number % 100 == 0:
@@ -82,7 +84,9 @@ def test_entries_that_were_sent_no_longer_count_against_their_user() -> None:
 async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     # Each attempt takes a day.
     monkeypatch.setattr(audit_trail, "time", SimpleNamespace(monotonic=lambda: len(sent) * 86_400))
-    trail, sent, done = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
+    trail = AuditTrail(lambda: 60_000)
+    sent = list[AppendAuditEntriesRequest]()
+    done = asyncio.Event()
 
     async def send(request: AppendAuditEntriesRequest) -> None:
         sent.append(request)
@@ -109,7 +113,9 @@ async def test_a_request_is_repeated_until_the_cluster_has_a_leader(monkeypatch:
 
 @in_virtual_time
 async def test_pending_entries_are_flushed_on_shutdown() -> None:
-    trail, sent, begun = AuditTrail(lambda: 60_000), list[AppendAuditEntriesRequest](), asyncio.Event()
+    trail = AuditTrail(lambda: 60_000)
+    sent = list[AppendAuditEntriesRequest]()
+    begun = asyncio.Event()
 
     async def send(request: AppendAuditEntriesRequest) -> None:
         sent.append(request)

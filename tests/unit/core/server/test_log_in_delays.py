@@ -21,7 +21,9 @@ def count_allowed_guesses(delays: LogInDelays, sources: list[LogInSource]) -> in
 
 
 def test_each_failure_after_the_first_ones_doubles_the_wait() -> None:
-    now, source, waits = 0.0, LogInSource("ada", "10.0.0.1"), []
+    now = 0.0
+    source = LogInSource("ada", "10.0.0.1")
+    waits = []
     delays = LogInDelays(lambda: now)
     for _ in range(8):
         count_allowed_guesses(delays, [source] * 10)

@@ -48,7 +48,9 @@ def test_a_quantile_is_that_of_the_sorted_list(waits: list[int]) -> None:
 
 
 def test_each_second_is_reported_once_after_it_ends() -> None:
-    latency, told, since = ClientLatencies(), 0, 0
+    latency = ClientLatencies()
+    told = 0
+    since = 0
     chance = random.Random(1)
     now = 1_000.0
     for _ in range(2_000):
@@ -57,7 +59,8 @@ def test_each_second_is_reported_once_after_it_ends() -> None:
         if chance.random() < 0.01:
             answer = latency.build_latency_response(since, now)
             assert answer.second == int(now) - 1
-            since, told = answer.second, told + sum(answer.reads.calls)
+            since = answer.second
+            told = told + sum(answer.reads.calls)
     answer = latency.build_latency_response(since, now + 1)
     assert told + sum(answer.reads.calls) == 2_000
 
@@ -88,7 +91,8 @@ def test_clock_restart_reports_all_seconds() -> None:
 
 
 def test_histograms_of_several_nodes_add_up() -> None:
-    one, other = Latencies({100: 98, 5_000: 1}), Latencies({100: 1, 70: 100})
+    one = Latencies({100: 98, 5_000: 1})
+    other = Latencies({100: 1, 70: 100})
     total = Latencies.from_proto((one + other).to_proto())
     assert total.counts == {70: 100, 100: 99, 5_000: 1}
     assert (total.calls, total.compute_quantile_us(0.5), total.compute_quantile_us(0.995)) == (200, 70, 100)

@@ -13,8 +13,10 @@ from quiesce.errors import ServerOverloaded
 from quiesce_core.server.shares import AdmissionController, CallerClass, Pool, Principal, Slot
 from tests.support.virtual_time import in_virtual_time
 
-ADA, BOB = Principal(CallerClass.USER, "ada"), Principal(CallerClass.USER, "bob")
-ADMIN, DAEMON = Principal(CallerClass.ADMINISTRATOR, "admin"), Principal(CallerClass.DAEMON, "coordinator")
+ADA = Principal(CallerClass.USER, "ada")
+BOB = Principal(CallerClass.USER, "bob")
+ADMIN = Principal(CallerClass.ADMINISTRATOR, "admin")
+DAEMON = Principal(CallerClass.DAEMON, "coordinator")
 STRANGER = Principal.from_address("10.0.0.1")
 
 
@@ -44,7 +46,8 @@ def test_no_number_of_callers_takes_the_reserve_of_a_higher_class() -> None:
 
 
 def test_evictions_give_users_equal_shares() -> None:
-    pool, evicted = create_pool(64), list[tuple[int, int]]()
+    pool = create_pool(64)
+    evicted = list[tuple[int, int]]()
     users = [Principal(CallerClass.USER, str(number)) for number in range(7)]
     slots = [
         pool.try_acquire(user, evict=partial(evicted.append, (number, attempt)))
@@ -56,7 +59,8 @@ def test_evictions_give_users_equal_shares() -> None:
 
 
 def test_connection_with_most_slots_loses_its_newest() -> None:
-    pool, evicted = create_pool(6), list[int]()
+    pool = create_pool(6)
+    evicted = list[int]()
     for number, connection in enumerate("abbbbcd"):
         pool.try_acquire(ADA, connection=connection, evict=partial(evicted.append, number))
     assert evicted == [3, 2]
@@ -64,7 +68,8 @@ def test_connection_with_most_slots_loses_its_newest() -> None:
 
 @pytest.mark.parametrize("addresses", [1, 100])
 def test_new_stranger_replaces_the_oldest_and_never_a_user(addresses: int) -> None:
-    pool, evicted = create_pool(64), list[int]()
+    pool = create_pool(64)
+    evicted = list[int]()
     pool.acquire(ADA, 20, evict=pytest.fail)
     for number in range(100):
         pool.acquire(Principal.from_address(f"10.0.0.{number % addresses}"), evict=partial(evicted.append, number))
@@ -86,7 +91,8 @@ def test_ipv6_network_is_one_stranger() -> None:
     st.lists(st.tuples(st.sampled_from(CallerClass), st.sampled_from("ab"), st.integers(0, 4), st.integers(0, 3))),
 )
 def test_pool_never_exceeds_its_capacity(capacity: int, steps: list[tuple[CallerClass, str, int, int]]) -> None:
-    pool, slots = create_pool(capacity), list[Slot]()
+    pool = create_pool(capacity)
+    slots = list[Slot]()
     for caller_class, name, amount, action in steps:
         try:
             if action == 0 and slots:
@@ -104,7 +110,8 @@ def test_pool_never_exceeds_its_capacity(capacity: int, steps: list[tuple[Caller
 
 @in_virtual_time
 async def test_waiting_principals_take_turns() -> None:
-    pool, order = create_pool(1), list[Principal]()
+    pool = create_pool(1)
+    order = list[Principal]()
 
     async def work(principal: Principal) -> None:
         with await pool.wait_and_acquire(principal, 4.5):
@@ -120,7 +127,8 @@ async def test_waiting_principals_take_turns() -> None:
 
 
 async def test_slot_of_a_thread_outlasts_its_caller() -> None:
-    pool, finish = create_pool(1), threading.Event()
+    pool = create_pool(1)
+    finish = threading.Event()
     task = asyncio.create_task(pool.acquire(ADA).run_in_thread(finish.wait))
     await asyncio.sleep(0)
     task.cancel()

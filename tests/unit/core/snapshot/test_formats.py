@@ -219,7 +219,8 @@ def test_garbage_is_a_malformed_table(garbage: bytes) -> None:
 
 
 def packed(raws: list[bytes]) -> tuple[bytes, list[PackEntry]]:
-    builder, entries = PackBuilder(), []
+    builder = PackBuilder()
+    entries = []
     for raw in raws:
         frame = compress(raw)
         entries.append(
@@ -334,9 +335,12 @@ def test_database_page_round_trips_except_cluster_assigned_values() -> None:
 def test_database_page_ignores_cluster_assigned_values() -> None:
     other = Database()
     other.CopyFrom(database())
-    other.id, other.changed_at, other.clusters[0].records = 8, 1000, 0
+    other.id = 8
+    other.changed_at = 1000
+    other.clusters[0].records = 0
     other.ClearField("preserved")
-    other.preserved["a"], other.preserved["info"] = b"{}", b"\x00\xff"
+    other.preserved["a"] = b"{}"
+    other.preserved["info"] = b"\x00\xff"
     assert encode_database_page(other) == encode_database_page(database())
 
 

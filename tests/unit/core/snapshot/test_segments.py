@@ -17,7 +17,8 @@ from tests.robustness.simulation.engine import SimulatedIterator, Table
 from tests.support.nodes.rows import decode_row, encode_rows
 from tests.support.sampling import examples
 
-DATABASE, CLUSTER = 7, 3
+DATABASE = 7
+CLUSTER = 3
 PREFIX = keys.CLUSTER.pack(DATABASE, CLUSTER)
 Records = list[SnapshotRecord]
 

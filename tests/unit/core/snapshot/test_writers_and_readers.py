@@ -127,7 +127,8 @@ def test_a_pack_of_tiny_segments_stays_within_the_limit(monkeypatch: pytest.Monk
     monkeypatch.setattr(containers, "PACK_BYTES", 32 << 10)
     monkeypatch.setattr(containers, "MAX_PACK_BYTES", 64 << 10)
     # The frame of a segment with one empty record has 28 bytes, and its index entry 44.
-    builder, frame = PackBuilder(), bytes(28)
+    builder = PackBuilder()
+    frame = bytes(28)
     while builder.has_space_for(frame):
         builder.add(bytes(32), frame, 19)
     builder.add_nonce(bytes(16))

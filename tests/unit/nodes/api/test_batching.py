@@ -167,7 +167,8 @@ async def test_the_number_of_parts_is_limited() -> None:
 @in_virtual_time
 async def test_each_kind_of_small_call_waits_for_a_group_on_a_busy_node() -> None:
     service: Any = StubRecordsService()
-    context, clock = FakeCallContext(), asyncio.get_running_loop().time
+    context = FakeCallContext()
+    clock = asyncio.get_running_loop().time
     open_calls = asyncio.gather(*(service.Get(GetRequest(), context) for _ in range(UNGROUPED_CALLS)))
     await asyncio.sleep(0)
     service.execute_get = service.execute_lookup = service.writes.execute = mock.AsyncMock()

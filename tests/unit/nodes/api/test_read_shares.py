@@ -76,7 +76,8 @@ async def test_read_ends_at_its_processor_time(
 
 
 async def test_slow_reads_leave_a_thread_to_others_and_end_with_their_calls(node: FakeRecordsNode) -> None:
-    case, may_continue = Case("lookup", operations=50, records=50, indexes=1), threading.Event()
+    case = Case("lookup", operations=50, records=50, indexes=1)
+    may_continue = threading.Event()
     node.replica.apply_ok(*case.prepare())
     read_keys = []
 

@@ -126,7 +126,8 @@ async def test_old_password_is_rejected_if_changed_during_verification(
 
     monkeypatch.setattr(users, "Argon2id", Mock(wraps=users.Argon2id, verify_phc_encoded=change_password))
     leader: Any = FakeLeader(replica)
-    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
+    service = UsersService(leader, leader, leader, replica.state)
+    context = cast("Any", FakeContext())
     CALLER.set(Caller("ada", ALL_RIGHTS))
     for number, call in enumerate((service.LogIn, service.SetPassword)):
         account = Account()
@@ -143,7 +144,8 @@ async def test_no_answer_has_the_hash_of_a_token_and_ids_revoke(tmp_path: Path) 
     replica = Replica(tmp_path)
     replica.apply_ok(change("ada", 0))
     leader: Any = FakeLeader(replica)
-    service, context = UsersService(leader, leader, leader, replica.state), cast("Any", FakeContext())
+    service = UsersService(leader, leader, leader, replica.state)
+    context = cast("Any", FakeContext())
     CALLER.set(Caller("ada", ALL_RIGHTS))
     first, second = [await service.CreateToken(CreateTokenRequest(user="ada"), context) for _ in range(2)]
     answers = [
@@ -163,7 +165,8 @@ async def test_no_answer_has_the_hash_of_a_token_and_ids_revoke(tmp_path: Path) 
 
 
 async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -> None:
-    replica, nothing = Replica(tmp_path), cast("Any", None)
+    replica = Replica(tmp_path)
+    nothing = cast("Any", None)
     reads = ViewProvider(nothing, replica.state)
     opened = [
         replica.apply_ok(command(open_session={}, session_owner=owner))[0].open_session.session_id
@@ -181,7 +184,8 @@ async def test_a_session_belongs_to_the_user_who_has_opened_it(tmp_path: Path) -
 
 
 async def test_session_that_is_not_opened_yet_is_refused_after_the_node_has_caught_up(tmp_path: Path) -> None:
-    replica, context = Replica(tmp_path), cast("Any", FakeCallContext())
+    replica = Replica(tmp_path)
+    context = cast("Any", FakeCallContext())
     opening = command(open_session=OpenSessionRequest(client="ada\nshop"))
     next_id = replica.apply_ok(opening)[0].open_session.session_id + (1 << 16)
     consensus = mock.Mock(await_read_barrier=mock.AsyncMock(side_effect=lambda **_: replica.apply_ok(opening)))
@@ -244,7 +248,8 @@ def test_limited_administrator_reaches_nothing_beyond_its_own_permissions(
 
     async def try_method(method: Any, name: str) -> None:
         leader: Any = AccountsInMemory(admin, other)
-        before, request_type = leader.accounts, getattr(users_pb2, method.input_type.name)
+        before = leader.accounts
+        request_type = getattr(users_pb2, method.input_type.name)
         values = {"name": name, "user": wanted if method.name == "Update" else name, "password": "long enough"}
         values |= {"roles": wanted.roles, "databases": wanted.databases, "fields": {"paths": ["locked", *fields]}}
         request = request_type(**{key: values[key] for key in values if key in method.input_type.fields_by_name})
@@ -285,7 +290,8 @@ async def test_user_cannot_have_the_name_of_a_daemon(name: str) -> None:
 
 async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytest.MonkeyPatch) -> None:
     node: Any = AccountsInMemory(User(name="ada", roles=[ROLE_ADMIN], tokens=[{"id": hash_token("secret")}]))
-    now_s, has_majority = 0.0, True
+    now_s = 0.0
+    has_majority = True
 
     async def open_view(*_: object) -> io.BytesIO:
         if not has_majority:
@@ -304,7 +310,8 @@ async def test_node_that_is_cut_off_stops_trusting_its_tokens(monkeypatch: pytes
     node.open_view, guard = open_view, Authorizer(lambda: b"")
     guard.authenticate_user = users.UserTokens(node, node).authenticate
     assert await is_admitted("Records/Scan")
-    now_s, has_majority = users.TOKEN_TRUST_S, False
+    now_s = users.TOKEN_TRUST_S
+    has_majority = False
     assert await is_admitted("Records/Scan")
     now_s += 1
     for method in ("Records/Scan", "Records/Get", "Records/OpenView", "Records/Combine", "Changes/Watch", "Users/List"):
@@ -340,8 +347,11 @@ def test_a_list_has_only_the_databases_of_the_caller() -> None:
 
 
 async def test_cancelled_log_in_keeps_its_slot_until_its_hash_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    admission, hashed, finish = AdmissionController(""), list[str](), threading.Event()
-    hasher, context = users.PasswordHasher(admission), cast("Any", FakeCallContext())
+    admission = AdmissionController("")
+    hashed = list[str]()
+    finish = threading.Event()
+    hasher = users.PasswordHasher(admission)
+    context = cast("Any", FakeCallContext())
 
     def verify_slowly(password: bytes, _hash: str) -> None:
         hashed.append(password.decode())

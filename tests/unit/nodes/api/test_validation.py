@@ -145,7 +145,8 @@ def test_indexes_over_many_records_are_built_in_steps() -> None:
     def in_steps(*changes: db.SchemaChange) -> bool:
         return needs_stepwise_index_build(db.AlterSchemaRequest(database="people", changes=changes), view)
 
-    one, other = new_index("A", "k"), new_index("a", "l")
+    one = new_index("A", "k")
+    other = new_index("a", "l")
     assert in_steps(one, other)
     assert not in_steps(one)
     assert not in_steps(one, new_index("V", "k"), new_index("NewClass", "k"))

@@ -168,7 +168,8 @@ async def test_leadership_is_not_transferred_to_drained_node() -> None:
 @in_virtual_time
 async def test_full_follower_that_falls_behind_stops_serving() -> None:
     node, _, watch = make_monitor(100)
-    node.leader_id, node.behind = 2, True
+    node.leader_id = 2
+    node.behind = True
     await run_monitor_once(watch)
     assert node.fallen == ["the disk is full"]
 

@@ -23,7 +23,8 @@ class FakeNode:
     def __init__(self, directory, *commands):
         self.directory = directory
         self.state = ReplicatedState(directory, 2)
-        self.peers, self.addresses = self, {}
+        self.peers = self
+        self.addresses = {}
         self.index = 0
         self.refusals = []
         self.proposed = []
@@ -71,7 +72,8 @@ def test_first_leader_replicates_initial_members(tmp_path):
 
 
 def test_initial_members_are_replicated_with_configured_addresses(tmp_path):
-    node, moved = FakeNode(tmp_path), {**MEMBERS, 3: "m:3"}
+    node = FakeNode(tmp_path)
+    moved = {**MEMBERS, 3: "m:3"}
     node.run(node.create_reconciler(moved), lambda: read_identity(tmp_path).configured == moved)
     assert node.get_replicated_addresses() == moved
     with pytest.raises(InvalidConfiguration):

@@ -131,7 +131,8 @@ class Machine:
     """An initial member: its process may die, and its disk may be lost."""
 
     def __init__(self, directory: Path, node_id: int) -> None:
-        self.directory, self.node_id = directory, node_id
+        self.directory = directory
+        self.node_id = node_id
         self.lost = self.refused = False
         # The machines whose present directories may rely on votes that this one has forgotten.
         self.witnesses: set[Machine] = set()

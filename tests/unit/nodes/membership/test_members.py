@@ -192,7 +192,8 @@ async def test_a_node_without_data_replaces_the_dead_one_at_its_address() -> Non
     assert await leader.add_without_id("h:3") == [1, 2, 4]
     assert membership.list_voter_ids(leader.membership) == [1, 2]
     # It has not started yet, so it keeps its id.
-    leader.dead, leader.empty = {4}, {4}
+    leader.dead = {4}
+    leader.empty = {4}
     assert await leader.add_without_id("h:3") == [1, 2, 4]
     # It has received data, and loses its volume again.
     leader.empty.clear()

@@ -126,7 +126,8 @@ async def test_transfer_from_non_leader_is_refused(tmp_path):
 
 async def test_leader_retry_preempts_hanging_transfer(tmp_path):
     world = ReceiverHarness(tmp_path)
-    first, second = world.sender(), world.sender()
+    first = world.sender()
+    second = world.sender()
     first.send(await world.send_offer(first), maximum=7)
     hanging = world.receive(first)
     await world.wait_for_bytes(5500)
@@ -141,7 +142,8 @@ async def test_leader_retry_preempts_hanging_transfer(tmp_path):
 
 async def test_new_leader_preempts_transfer_of_old_leader(tmp_path):
     world = ReceiverHarness(tmp_path)
-    old, new = world.sender(2), world.sender(3)
+    old = world.sender(2)
+    new = world.sender(3)
     old.send(await world.send_offer(old), maximum=7)
     hanging = world.receive(old)
     await world.wait_for_bytes(5500)
@@ -185,7 +187,8 @@ class FaultyDisk(Disk):
 
 @pytest.mark.parametrize("error", [reasons.no_space_on_device, DiskFailed])
 async def test_a_full_disk_ends_the_transfer_and_a_failing_disk_ends_the_node(tmp_path, error):
-    disk, fatal = FaultyDisk(), []
+    disk = FaultyDisk()
+    fatal = []
     world = ReceiverHarness(tmp_path, disk=disk, on_fatal=fatal.append)
     sender = world.sender()
     sender.send(await world.send_offer(sender), maximum=4)
@@ -242,7 +245,9 @@ async def test_abandoned_files_survive_restart_until_expiry(tmp_path):
     await async_until(lambda: not world.count_received_bytes())
 
 
-ONE, TWO, THREE = ("1" * 32, "2" * 32, "3" * 32)
+ONE = "1" * 32
+TWO = "2" * 32
+THREE = "3" * 32
 CHUNK = 1000
 FILES = {"000007.sst": 4500, "000009.sst": 3000, "CURRENT": 16, "deep/empty": 0, "deep/full": 2001}
 
@@ -264,7 +269,8 @@ class PowerLossDisk(Disk):
 
     def lose(self, below: Path) -> None:
         for _, path in list_files(below):
-            size, kept = path.stat().st_size, self.synced.get(path, 0)
+            size = path.stat().st_size
+            kept = self.synced.get(path, 0)
             with path.open("r+b") as file:
                 file.seek(kept)
                 file.write(bytes(size - kept))

@@ -7,7 +7,8 @@ import pytest
 from dev.benchmarks.memory_use import read_peak_bytes
 from quiesce_core._native import RaftCore, describe_snapshot, snapshot_members
 
-FOLLOWER, LEADER = 1, 3
+FOLLOWER = 1
+LEADER = 3
 
 
 def core(node_id: int, *, voters: Iterable[int] = (1, 2, 3), base: tuple[int, int] = (5, 1), term: int = 1) -> RaftCore:
@@ -308,7 +309,8 @@ def test_membership_commit_is_persisted_before_messages(size):
 
 def test_garbage_is_refused():
     one = core(1)
-    local_kind, of_a_stranger = b"\x08\x00", b"\x08\x04\x18\x63"
+    local_kind = b"\x08\x00"
+    of_a_stranger = b"\x08\x04\x18\x63"
     assert one.step(0x63, [b"\xff\xff\xff", local_kind, of_a_stranger]) == 3
     assert one.ready() is None
     with pytest.raises(ValueError, match="no snapshot"):

@@ -308,7 +308,8 @@ def test_acknowledged_entries_survive_power_loss_at_any_point():
     finished = False
     for power in range(120):
         disk = in_memory(power)
-        acknowledged, base = 5, 5
+        acknowledged = 5
+        base = 5
         log = recover_log(RAFT, segment_bytes=300, disk=disk).log
         disk.power = power
         try:
@@ -319,7 +320,9 @@ def test_acknowledged_entries_survive_power_loss_at_any_point():
             log.compact(LogPosition(compacted, 1))
             base = compacted
             log.reset(LogState(HardState(2, 0, 50), LogPosition(50, 2), (1,)))
-            acknowledged, base, finished = 50, 50, True
+            acknowledged = 50
+            base = 50
+            finished = True
         except PowerLoss:
             disk.crash(power=True)
         disk.power = None
@@ -440,7 +443,8 @@ def test_segments_of_replaced_entries_are_removed_at_once(raft, restarted):
     log = recover_log(raft, segment_bytes=400, disk=disk).log
     write(log, 6, 60)
     log.compact(LogPosition(log.find_compaction_index(20, 0), 1))
-    base, long = log.state.base.index, log.size
+    base = log.state.base.index
+    long = log.size
     for index in range(base + 1, base + 3):
         log.append(HardState(2, 0, base), [entry(index, 2)])
     if restarted:

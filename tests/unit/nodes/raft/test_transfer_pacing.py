@@ -21,11 +21,13 @@ class TransferModel:
     """Each byte of a write makes the store rewrite `amplification` bytes, anywhere in it."""
 
     def __init__(self, store_bytes: int = 1 << 35, write_rate: float = RATE, amplification: float = 1e9) -> None:
-        self.now_s, self.match_index = 0.0, 0
+        self.now_s = 0.0
+        self.match_index = 0
         self.options = ConsensusOptions(monotonic=lambda: self.now_s)
         self.pacer = StateTransferPacer(self.options, lambda _: self.match_index)
         self.store_bytes = self.missing_bytes = store_bytes
-        self.write_rate, self.amplification = write_rate, amplification
+        self.write_rate = write_rate
+        self.amplification = amplification
         self.lowest_limit = math.inf
         self.rounds = self.slowed_bytes = 0
 
@@ -173,7 +175,8 @@ def test_limit_lasts_until_follower_has_caught_up_or_has_no_credit():
 
 @pytest.mark.parametrize("catches_up", [False, True])
 def test_follower_that_needs_the_store_again_and_again_stops_slowing_writes(catches_up: bool):
-    model, installations = TransferModel(300 * MEBIBYTE), 0
+    model = TransferModel(300 * MEBIBYTE)
+    installations = 0
     while model.run(30):
         model.install(catches_up=catches_up)
         installations += 1

@@ -172,7 +172,10 @@ EVENTS = st.one_of(
 @given(st.lists(EVENTS, max_size=60))
 def test_no_event_sequence_admits_reads_under_hard_drain(events):
     gate, time = make_gate()
-    leased, caught_up, stop, start = False, set(), 0, 0
+    leased = False
+    caught_up = set()
+    stop = 0
+    start = 0
     for event in events:
         if event == "enter":
             assert gate.try_begin_read() == (gate.state is GateState.SERVING)
@@ -267,10 +270,12 @@ def test_lease_ttl_is_bounded(ttl_ms):
 
 
 def test_log_clock_advances_when_wall_clock_is_set_back():
-    wall, steady = [10_000], [0.0]
+    wall = [10_000]
+    steady = [0.0]
     clock = LogClock(lambda: wall[0], lambda: steady[0])
     assert clock.now_ms() == 10_000
-    wall[0], steady[0] = 2_000, 1.5
+    wall[0] = 2_000
+    steady[0] = 1.5
     assert clock.now_ms() == 11_500
     for _ in range(10):  # steps below a millisecond are not lost
         steady[0] += 0.00045

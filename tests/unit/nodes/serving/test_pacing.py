@@ -111,7 +111,8 @@ async def test_single_user_is_delayed_if_the_apply_is_behind() -> None:
 
 @in_virtual_time
 async def test_delay_debt_and_waiting_bytes_are_bounded() -> None:
-    apply, clock = SlowApply(), asyncio.get_running_loop().time
+    apply = SlowApply()
+    clock = asyncio.get_running_loop().time
     await apply.call("user", 500)
     waiting = asyncio.create_task(apply.call("user", 0, size=16 * MEBIBYTE))
     await asyncio.sleep(0)
@@ -141,7 +142,8 @@ async def test_schema_change_holds_the_turn_after_its_caller_has_left() -> None:
 
 @in_virtual_time
 async def test_control_commands_and_coordinators_never_wait() -> None:
-    apply, headers = SlowApply(), list[Command]()
+    apply = SlowApply()
+    headers = list[Command]()
 
     class Log:
         async def propose(self, command: Command, **_: object) -> Outcome:
@@ -186,7 +188,8 @@ async def test_commands_without_a_budget_go_one_at_a_time(kind: str) -> None:
         return Outcome()
 
     log: Any = SimpleNamespace(propose=propose, now_ms=lambda: 1, get_write_limit=lambda: math.inf)
-    proposals, command = Proposer(log, log, ClusterLevel), dict[str, Any]({kind: {}})
+    proposals = Proposer(log, log, ClusterLevel)
+    command = dict[str, Any]({kind: {}})
     await asyncio.gather(*(proposals.propose(timeout_s=10, **command) for _ in range(3)))
     assert started_s == [0, 1, 2]
 

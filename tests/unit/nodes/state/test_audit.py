@@ -106,7 +106,8 @@ def test_old_entries_are_deleted_by_log_time_in_small_steps(tmp_path: Path, monk
 def test_pages_end_before_the_given_number(tmp_path: Path) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(append("1", *"abcdefg", maximum=5))
-    pages, before = [], 0
+    pages = []
+    before = 0
     while entries := read_chain(replica, before=before, limit=2)[0]:
         pages.append("".join(entry.call for entry in entries))
         before = entries[0].number
@@ -140,7 +141,8 @@ def test_a_chain_that_was_written_again_differs_from_the_other_nodes(tmp_path: P
 
 
 def test_replicas_have_the_same_bytes(tmp_path: Path) -> None:
-    one, other = Replica(tmp_path / "1"), Replica(tmp_path / "2", node_id=2)
+    one = Replica(tmp_path / "1")
+    other = Replica(tmp_path / "2", node_id=2)
     for replica in (one, other):
         replica.apply_ok(append("1", "a", "b", time_ms=5), append("2", "c", maximum=2))
     assert dump_store(one.state.store) == dump_store(other.state.store)

@@ -64,7 +64,8 @@ def replica(tmp_path: Path) -> Iterator[LoggingReplica]:
 
 def check_replay(replica: LoggingReplica) -> None:
     """Check that all changes give the records, the checksums and the definitions of a snapshot."""
-    replay, changes = ChangeReplay(), replica.read_changes()
+    replay = ChangeReplay()
+    changes = replica.read_changes()
     # Native code must write the bytes that the library would.
     stored = [value for _, value in dump_store(replica.state.store)["changes"]]
     assert stored == [change.SerializeToString(deterministic=True) for change in changes]
@@ -196,7 +197,8 @@ def test_owners_of_dictionary_keys_are_recorded(replica: LoggingReplica) -> None
 
 def test_change_is_stored_in_the_batch_of_its_effect(replica: LoggingReplica, monkeypatch: pytest.MonkeyPatch) -> None:
     """A crash may come after any batch. A drop and a large write end one in the middle of an entry."""
-    store, positions = replica.state.store, []
+    store = replica.state.store
+    positions = []
     commit = store.commit
 
     def commit_and_check(*arguments: object) -> None:
@@ -316,7 +318,8 @@ def test_wrong_position_is_refused(text: str) -> None:
 def test_changes_above_the_limits_are_refused_without_effect(
     replica: LoggingReplica, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    text, index = "x" * 2_000, new_index("Person", "name", kind="DICTIONARY")
+    text = "x" * 2_000
+    index = new_index("Person", "name", kind="DICTIONARY")
     replica.apply_ok(alter(index), write(create("Person", name=text, other=text)))
     replica.apply_ok(new_database("imported", importing=True))
     cluster = db.SchemaChange(create_cluster=db.RecordCluster(id=9, name="p"))

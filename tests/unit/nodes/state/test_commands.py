@@ -56,7 +56,8 @@ def newer_commands() -> dict[str, peer_pb2.Command]:
 def test_a_node_stops_before_an_entry_of_a_newer_version(
     replica: Replica, problem: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before, index = dump_store(replica.state.store, progress=True), replica.state.applied[0] + 1
+    before = dump_store(replica.state.store, progress=True)
+    index = replica.state.applied[0] + 1
     known = write(create("Person", name="Bob"))
     entry = CommittedEntry(index, 1, peer_pb2.LogEntry(commands=[known, newer_commands()[problem]]).SerializeToString())
     for _ in range(2):

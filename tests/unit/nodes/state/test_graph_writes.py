@@ -29,7 +29,8 @@ from tests.support.nodes.entries import (
 )
 
 ADA, BOB, EVE, NEW_PERSON = (RID(6, position) for position in range(4))
-EDGE, SECOND_EDGE = RID(7, 0), RID(7, 1)
+EDGE = RID(7, 0)
+SECOND_EDGE = RID(7, 1)
 # The first record of a class that a test adds.
 OTHER = RID(8, 0)
 

@@ -33,7 +33,8 @@ from tests.support.nodes.entries import (
     write,
 )
 
-PERSON, BYTES = 14, 15
+PERSON = 14
+BYTES = 15
 PUBLISH = command(publish_database=db.PublishDatabaseRequest(name="people"))
 
 
@@ -171,7 +172,8 @@ def test_an_import_does_not_replace_records_or_another_import(replica: Replica) 
 
 
 # V and E have 4 and 5 in a new database.
-EXISTING, FILLED = 6, 14
+EXISTING = 6
+FILLED = 14
 
 
 def new_cluster(name: str, criteria: int = 0) -> db.SchemaChange:

@@ -62,7 +62,8 @@ def holders(replica: Replica, name: str = "Person.name") -> list[int]:
 
 def problems(replica: Replica) -> list[Finding]:
     """Return what `quiesce nodes check` finds in the store."""
-    findings, store = Findings(), replica.state.store
+    findings = Findings()
+    store = replica.state.store
     check = ContentCheck(store.engine, store.state, "store", findings, lambda _: None)
     for family in (META, PAGES, RECORDS, INDEXES):
         check.check_family(family)

@@ -67,7 +67,8 @@ def test_links_change_as_in_a_decoded_document(
 
     assert bool(edited) == bool(expected_changes)
     if edited:
-        new_body, change = edited[0], LinkChange.FromString(edited[1])
+        new_body = edited[0]
+        change = LinkChange.FromString(edited[1])
         assert_same_fields(decode_document(new_body), expected)
         assert {field.name: (field.added, field.removed) for field in change.fields} == expected_changes
         replayed = bytearray(body)

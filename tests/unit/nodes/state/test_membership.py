@@ -185,7 +185,8 @@ def test_membership_is_written_atomically_with_applied_index(three: Replica, mon
 
 
 def test_membership_bytes_are_equal_on_all_replicas(tmp_path: Path) -> None:
-    one, two = Replica(tmp_path / "1", node_id=1), Replica(tmp_path / "2", node_id=2)
+    one = Replica(tmp_path / "1", node_id=1)
+    two = Replica(tmp_path / "2", node_id=2)
     for replica in (one, two):
         replica(adopt(3, 2, 1))
         replica(change(remove=1), change(add=(9, "n:9")), readdress({3: "m:3", 2: "m:2"}))

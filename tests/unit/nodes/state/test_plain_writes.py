@@ -111,7 +111,8 @@ def test_operation_with_several_bodies_counts_once(kind: str) -> None:
 def test_ordinary_writes_run_in_native_code(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     replica = Replica(tmp_path)
     replica.apply_ok(new_database(), alter(new_class("Item")), write(create("Item")))
-    create_natively, native_results = applier.created_records, []
+    create_natively = applier.created_records
+    native_results = []
 
     def record_result(*arguments: Any) -> object:
         native_results.append(create_natively(*arguments))

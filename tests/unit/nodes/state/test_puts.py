@@ -34,7 +34,8 @@ from tests.support.nodes.entries import (
 from tests.support.nodes.restored import new_replica
 from tests.support.sampling import examples
 
-ADA, BOB = body("Person", name="Ada"), body("Person", name="Bob")
+ADA = body("Person", name="Ada")
+BOB = body("Person", name="Bob")
 
 
 def open_people(directory: Path) -> Replica:
@@ -96,7 +97,8 @@ def test_put_is_refused_without_a_trace(people: Replica) -> None:
 @given(st.lists(st.sampled_from(["update", "update", "delete", "drop", "restart"]), max_size=12))
 def test_a_record_never_has_a_version_twice(actions: list[str]) -> None:
     with tempfile.TemporaryDirectory() as directory:
-        replica, version = open_people(Path(directory)), 1
+        replica = open_people(Path(directory))
+        version = 1
         for action in actions:
             if action == "restart":
                 replica.reopen()

@@ -177,7 +177,8 @@ def test_stored_outcomes_are_bounded(replica: Replica, monkeypatch: pytest.Monke
 
 
 def test_sessions_expire_in_log_time(replica: Replica) -> None:
-    idle, used = open_session(replica, 1000), open_session(replica, 1000)
+    idle = open_session(replica, 1000)
+    used = open_session(replica, 1000)
     replica.apply_ok(write(create("Person"), session_id=idle, sequence=1))
     replica.apply_ok(write(create("Person"), session_id=used, sequence=1, time_ms=2000))
     before = write(create("Person"), session_id=idle, sequence=2, time_ms=1000 + HOUR)
@@ -204,7 +205,8 @@ def test_sessions_are_bounded(replica: Replica, monkeypatch: pytest.MonkeyPatch)
 def test_evicted_session_is_the_same_after_restart(replica: Replica, monkeypatch: pytest.MonkeyPatch) -> None:
     # All at one log time: the order of use is in memory only.
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 2)
-    first, second = open_session(replica), open_session(replica)
+    first = open_session(replica)
+    second = open_session(replica)
     replica.write(create("Person"), session_id=first, sequence=1)
     third = open_session(replica)
     found = [keys.parse_session_key(key) for key, _ in replica.state.store.engine.scan(META, b"s", b"t")]

@@ -136,8 +136,10 @@ def test_record_with_too_many_keys_uses_up_the_credit(replica: Replica, monkeypa
     case = Case("delete", "integers", 1_000, operations=1, indexes=2, by_item=True, late_indexes=True).fit()
     replica.apply_ok(*case.prepare())
     monkeypatch.setattr(write_budget, "STORED_KEYS_WORK", 1_000_000)
-    deletion, limit = case.build_command(), replica.state.compute_work_limit("user")
-    deletion.user, deletion.work_limit = "user", limit
+    deletion = case.build_command()
+    limit = replica.state.compute_work_limit("user")
+    deletion.user = "user"
+    deletion.work_limit = limit
     assert replica(deletion)[0].failure.reason == "INVALID_DOCUMENT"
     assert replica.state.compute_work_limit("user") > limit + 1_000_000
 
@@ -175,7 +177,8 @@ def test_new_index_must_leave_each_record_writable(
         replica.apply_ok(entries.alter_in_steps(second))
         replica.build_index()
         failure = replica.state.store.state.databases["people"].indexes["A.b"].build
-        reason, fields = failure.failure, dict(failure.fields)
+        reason = failure.failure
+        fields = dict(failure.fields)
     else:
         reason, fields = replica.apply_refused(alter(second))
     assert (reason, fields["where"]) == ("INVALID_DOCUMENT", "#6:1")

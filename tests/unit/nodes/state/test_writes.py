@@ -331,7 +331,8 @@ def test_read_only(people: Replica) -> None:
 
 
 def test_a_record_may_expect_its_position(people: Replica) -> None:
-    name, link = body("Person", name="Ada"), b'{"link":"#3:1"}'
+    name = body("Person", name="Ada")
+    link = b'{"link":"#3:1"}'
     first = people.write(create_in(3, b"{}", position=0)).write.written[0]
     assert (first.position, first.version) == (0, 1)
     # The whole batch is refused where others were quicker, and nothing of it stays.
@@ -386,14 +387,16 @@ class Model:
         state = self.copy()
         for kind, *what in operations:
             if kind == "create":
-                cluster, name = CLUSTERS[what[0]], what[1]
+                cluster = CLUSTERS[what[0]]
+                name = what[1]
                 state.records[cluster, state.next[cluster]] = (1, name)
                 state.next[cluster] += 1
             elif kind == "free":
                 if what[0] in self.names():
                     return "DUPLICATE_KEY"
             else:
-                rid, version = what[0], what[1]
+                rid = what[0]
+                version = what[1]
                 found = (self if kind == "expect" else state).records.get(rid)
                 if found is None:
                     return "UNKNOWN_RECORD"
@@ -456,7 +459,8 @@ def read_state(replica: Replica) -> tuple[dict[tuple[int, int], tuple[int, str]]
 def test_batches_match_the_model(
     tmp_path_factory: pytest.TempPathFactory, batches: list[list[tuple[Any, ...]]]
 ) -> None:
-    replica, model = animals(tmp_path_factory.mktemp("animals")), Model()
+    replica = animals(tmp_path_factory.mktemp("animals"))
+    model = Model()
     for batch in batches:
         before = dump_store(replica.state.store)
         outcome = replica.write(*(operation(*each) for each in batch))

@@ -27,7 +27,8 @@ def sort(index_type: str, keys_by_record: list[list[int]], directory: Path) -> t
     records = [RECORD_HEADER.pack(1, 1) + json.dumps(document).encode() for document in documents]
     segments: list[bytes] = []
     merge_segments(0, (), dict(enumerate(records)), bytes, 2_000, segments.append)
-    indexes, entries = [], []
+    indexes = []
+    entries = []
     for index_id, name in enumerate(("LONG", "STRING"), 1):
         fields = [IndexField(name=name, key_type=name, by=IndexField.BY_ITEM)]
         indexes.append(index := plan_index(3, IndexDefinition(id=index_id, type=index_type, fields=fields)))

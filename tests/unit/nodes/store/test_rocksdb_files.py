@@ -59,7 +59,8 @@ def test_files_written_by_rocksdb_are_valid(store: Path) -> None:
 
 def lengths(data: bytes) -> list[int]:
     """Return where the length of each record stands."""
-    found, at = [], 0
+    found = []
+    at = 0
     while at < len(data):
         found.append(at + 4)
         at += 7 + int.from_bytes(data[at + 4 : at + 6], "little")

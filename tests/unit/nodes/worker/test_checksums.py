@@ -49,7 +49,8 @@ def test_wrong_base_or_stamp_never_corrupts_snapshot(
     own_history: list[tuple[int, int, int, bytes | None]],
     stamps_are_lost: bool,
 ) -> None:
-    other, store = build_sample_store(pages=2, per_page=3), build_sample_store(pages=2, per_page=3)
+    other = build_sample_store(pages=2, per_page=3)
+    store = build_sample_store(pages=2, per_page=3)
     stamps = dict(store.stamps)
     for history, target in ((other_history, other), (own_history, store)):
         for change in history:
@@ -105,7 +106,8 @@ def test_damaged_record_never_reaches_an_incremental_snapshot(
         database, cluster, position = key = data.draw(st.sampled_from(sorted(store.records)))
         if page_has_write:
             store.put(database, cluster, position ^ 1, b"neighbour")
-        right_content_id, store.hashed_records = true_content_id(store), dict(store.records)
+        right_content_id = true_content_id(store)
+        store.hashed_records = dict(store.records)
         del store.records[key]
         store.records |= {key: damaged} if damaged else {}
         with pytest.raises(TallyMismatch):
@@ -120,7 +122,9 @@ def test_damaged_record_never_reaches_an_incremental_snapshot(
 
 
 def test_pages_of_a_base_without_checksums_are_read_once(tmp_path: Path) -> None:
-    repository, wrong, store = open_repository(tmp_path, create=True), build_sample_store(), build_sample_store()
+    repository = open_repository(tmp_path, create=True)
+    wrong = build_sample_store()
+    store = build_sample_store()
     wrong.records[1, 3, 7] = (9, 1, b"{}")
     old, _ = take_snapshot(wrong, repository, "s1", publish=False)
     publish_with_rows(repository, old, [replace(row, checksum=b"") for row in repository.read_table(old).rows])

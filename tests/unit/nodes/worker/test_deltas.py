@@ -40,7 +40,8 @@ PAGES = 16
 
 def build_store(records_per_page: int, record_bytes: int, pages: int = PAGES) -> MemoryStore:
     """Return a store whose records cannot be compressed."""
-    store, random = build_sample_store(pages=0), Random(1)
+    store = build_sample_store(pages=0)
+    random = Random(1)
     for page in range(pages):
         for number in range(records_per_page):
             store.put(1, 3, page * PAGE_POSITIONS + number, random.randbytes(record_bytes))
@@ -70,7 +71,8 @@ def test_upload_follows_the_changes_in_a_segment_of_4_mb(tmp_path: Path) -> None
 
 
 def test_deltas_have_no_chains_and_pages_get_new_bases_in_turn(tmp_path: Path) -> None:
-    store, manifests = build_store(50, 200), []
+    store = build_store(50, 200)
+    manifests = []
     for number in range(21):
         manifests.append(take_snapshot(store, tmp_path, f"s{number:02}")[0])
         change_each_page(store, number)
@@ -97,7 +99,8 @@ def test_page_that_has_changed_completely_is_stored_in_full(tmp_path: Path) -> N
 def test_download_is_one_request_with_a_few_bytes_per_record_of_the_changed_pages(
     tmp_path: Path, changed_pages: int
 ) -> None:
-    store, objects = build_store(PAGE_POSITIONS, 70), WatchedStore(tmp_path)
+    store = build_store(PAGE_POSITIONS, 70)
+    objects = WatchedStore(tmp_path)
     take_snapshot(store, tmp_path, "s0")
     for number in (1, 2):
         change_each_page(store, number, pages=changed_pages)
@@ -205,7 +208,9 @@ def test_new_snapshot_needs_nothing_of_a_pack_with_a_damaged_signature(
     tmp_path: Path, key: str, changed_pages: int
 ) -> None:
     create_repository(str(tmp_path), {"cluster": key} if key else {}, 1)
-    store, repository, warnings = build_store(10, 200), open_repository(tmp_path, key=key), list[str]()
+    store = build_store(10, 200)
+    repository = open_repository(tmp_path, key=key)
+    warnings = list[str]()
     [pack] = take_snapshot(store, repository, "s1")[0].packs
     change_each_page(store, 0)
     take_snapshot(store, repository, "s2")
@@ -243,7 +248,8 @@ def test_unchanged_page_is_stored_again_if_one_of_its_packs_is_missing(tmp_path:
 
 def test_worker_records_each_damage_once_and_removes_no_note(tmp_path: Path) -> None:
     """A node may lack the right to delete notes."""
-    objects, store = DirectoryStore(tmp_path), build_store(10, 200, pages=1)
+    objects = DirectoryStore(tmp_path)
+    store = build_store(10, 200, pages=1)
     [pack] = take_snapshot(store, tmp_path, "s1")[0].packs
     markers.add_damaged_objects(objects, {"other"}, 1)
     objects.delete(storage.format_pack_name(pack.digest))
@@ -285,7 +291,8 @@ def test_pack_with_one_tiny_delta_is_not_sparse(tmp_path: Path) -> None:
 
 
 def test_new_pack_may_equal_the_pack_of_a_base(tmp_path: Path) -> None:
-    store, body = build_store(0, 0), Random(1).randbytes(400)
+    store = build_store(0, 0)
+    body = Random(1).randbytes(400)
     steps = [{}, {0: body, 1: b"old"}, {1: b"new"}, {PAGE_POSITIONS: body, PAGE_POSITIONS + 1: b"old"}]
     for number, changes in enumerate(steps):
         for position, changed_body in changes.items():

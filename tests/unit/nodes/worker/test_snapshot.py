@@ -71,7 +71,8 @@ def test_too_many_pages_are_refused_before_any_upload(tmp_path: Path, monkeypatc
 
 def test_largest_rows_and_packs_fit_their_objects(tmp_path: Path) -> None:
     """The check before an upload, and the condition `snapshot-large`, rely on these numbers."""
-    digest, length = bytes(32), containers.MAX_PACK_BYTES
+    digest = bytes(32)
+    length = containers.MAX_PACK_BYTES
     base = DeltaBase(digest, length, GUARANTEED_PACKS, length, length, length)
     place = 999, 32_767, 1 << 52, 1_023
     row = SegmentRow(
@@ -192,7 +193,8 @@ def test_recreated_database_does_not_reuse_old_pages(tmp_path: Path) -> None:
 
 
 def test_snapshot_at_later_log_position_is_not_a_base(tmp_path: Path) -> None:
-    early, late = build_sample_store(), build_sample_store()
+    early = build_sample_store()
+    late = build_sample_store()
     late.put(1, 3, 0, b"later")
     take_snapshot(late, tmp_path, "s2")
     manifest, counts = take_snapshot(early, tmp_path, "s1")
@@ -241,7 +243,8 @@ def test_corrupted_pack_is_not_reused(tmp_path: Path) -> None:
 
 
 def test_sparse_packs_are_repacked(tmp_path: Path) -> None:
-    store, repository = MemoryStore(), open_repository(tmp_path, create=True)
+    store = MemoryStore()
+    repository = open_repository(tmp_path, create=True)
     clusters = [RecordCluster(id=3, name="c", next_position=100_000)]
     store.add_database(Database(name="d", state=DATABASE_STATE_ONLINE, clusters=clusters))
     for day in range(40):
@@ -322,9 +325,12 @@ def test_large_pages_and_many_packs(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_slow_repository_applies_backpressure(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    segment, pack, count = 300, 1_000, 40
+    segment = 300
+    pack = 1_000
+    count = 40
     monkeypatch.setattr(containers, "PACK_BYTES", pack)
-    too_many, stored = threading.Event(), 0
+    too_many = threading.Event()
+    stored = 0
 
     def put(builder: PackBuilder) -> bytes:
         nonlocal stored
@@ -384,7 +390,8 @@ def test_crash_between_puts_leaves_no_snapshot_and_next_run_resumes(
 
     monkeypatch.setattr("quiesce_core.snapshot.containers.PACK_BYTES", 3000)
     repository = open_repository(tmp_path, create=True)
-    real, done = repository.objects.put_if_absent, []
+    real = repository.objects.put_if_absent
+    done = []
 
     def put_new(name: str, data: bytes) -> bool:
         if name.startswith(("packs", "tables", "snapshots")):
@@ -424,7 +431,8 @@ def test_progress_callback_can_abort_snapshot(tmp_path: Path) -> None:
 
 
 def test_throttle_keeps_average_rate() -> None:
-    now, slept = [0.0], []
+    now = [0.0]
+    slept = []
 
     def sleep(seconds: float) -> None:
         slept.append(seconds)

@@ -163,10 +163,13 @@ def show_certificate(output: Output, path: Path) -> None:
     $ quiesce certs show certs/node-1
     """
     certificate = read_certificate_info(path / CERTIFICATE if path.is_dir() else path)
-    end, remark = certificate.expires, ""
+    end = certificate.expires
+    remark = ""
     if (path / AUTHORITY).is_file() and (expiry := read_daemon_expiry(path)).authority_ends_first:
-        end, remark = datetime.fromtimestamp(expiry.chain_expires_ms / 1000, UTC), ". This is the end of its authority"
-    remaining_days, expires = (end - datetime.now(UTC)).days, f"{end:%Y-%m-%d}"
+        end = datetime.fromtimestamp(expiry.chain_expires_ms / 1000, UTC)
+        remark = ". This is the end of its authority"
+    remaining_days = (end - datetime.now(UTC)).days
+    expires = f"{end:%Y-%m-%d}"
     output.print_result(
         {
             "name": certificate.name,

@@ -80,7 +80,8 @@ def run_diff(
             after = stack.enter_context(open_point(before.exact_source if sides[0] == sides[1] else sides[1], database))
             print_point(output, after.point)
             diff = DatabaseDiff(PointView(before.database), PointView(after.database), classes)
-            after_text, after_json = str(after), after.identify()
+            after_text = str(after)
+            after_json = after.identify()
         else:
             # With the address of a repository, the option has not looked for a cluster.
             cluster = cluster or resolve_addresses(click.get_current_context(), "cluster")

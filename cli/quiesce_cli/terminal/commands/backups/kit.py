@@ -83,14 +83,16 @@ def write_recovery_kit(
     if not file.exists() and not repositories:
         detail = "it does not exist. To write the first kit, name each repository with --repository"
         raise FileUnusable(file=file, detail=detail)
-    kit, now_ms = read_kit(file) if file.exists() else RecoveryKit(), clock_ms()
+    kit = read_kit(file) if file.exists() else RecoveryKit()
+    now_ms = clock_ms()
     if unknown_names := {*removed_names} - {repository.name for repository in kit.repositories}:
         command = f"`quiesce repository kit show {shlex.quote(str(file))}`"
         raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`; see {command}")
     kit = msgspec.structs.replace(kit, alarms=update_alarms(kit.alarms, webhook, heartbeats))
     if values_path:
         kit = msgspec.structs.replace(kit, helm_values=read_helm_values(values_path))
-    authority, addresses = _select_authority(kit, certs), _parse_repositories(kit, repositories)
+    authority = _select_authority(kit, certs)
+    addresses = _parse_repositories(kit, repositories)
     sources = (KeyFile.from_kit(kit), read_configured_key_file(), *map(read_key_file, key_files))
     keys = list(dict.fromkeys(key for source in sources for key in source.keys))
     added = [describe_repository(name, address, keys, now_ms) for name, address in addresses.items()]
@@ -128,7 +130,8 @@ def _parse_repositories(kit: RecoveryKit, values: Sequence[str]) -> dict[str, st
     for value in values:
         name, separator, address = value.partition("=")
         if not separator or not is_repository_name(name):
-            address, location = value, parse_repository_address(value)
+            address = value
+            location = parse_repository_address(value)
             names = [repository.name for repository in kit.repositories if repository.has_address(location)]
             if not names and DEFAULT_REPOSITORY in (*addresses, *(repository.name for repository in kit.repositories)):
                 raise InvalidRequest(detail=f"repository {value} needs its name, as in --repository offsite=ADDRESS")

@@ -323,7 +323,8 @@ def show_policy(output: Output, name: str, coordinator: str) -> None:
 
 
 def _format_policy(policy: Policy, next_runs: Sequence[policies_pb2.NextRun]) -> str:
-    spec, zone = policy.spec, _get_zone(policy)
+    spec = policy.spec
+    zone = _get_zone(policy)
     properties = {
         "Policy": f"{spec.name}, {format_policy_state(policy)}",
         "Schedule": format_schedule(spec.schedule),

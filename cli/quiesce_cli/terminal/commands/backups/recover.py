@@ -255,7 +255,8 @@ def describe_result(job: Job) -> str:
 
 
 def _describe_source(job: Job) -> str:
-    request, records = job.recovery.request, format_amount(job.recovery.report.records, "records")
+    request = job.recovery.request
+    records = format_amount(job.recovery.report.records, "records")
     return f"{records} of `{request.database}` {format_source(request)}"
 
 
@@ -274,7 +275,8 @@ def format_recovery_state(job: Job) -> str:
 
 def format_recovery(job: Job) -> str:
     """Return the properties of a recovery, one on each line."""
-    request, progress = job.recovery.request, job.recovery.progress
+    request = job.recovery.request
+    progress = job.recovery.progress
     return format_properties(
         {
             "Recovery": f"{job.id}, {format_recovery_state(job)}",

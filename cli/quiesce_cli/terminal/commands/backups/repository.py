@@ -179,7 +179,9 @@ def copy_repository_snapshots(
         raise UnknownSnapshot(
             snapshot_id=f"of cluster {source_cluster}" if source_cluster else "to copy", repository=source.location
         )
-    copied, change_files, throttle = list[str](), 0, Throttle(rate_limit)
+    copied = list[str]()
+    change_files = 0
+    throttle = Throttle(rate_limit)
     # The markers come first, so that an interrupted copy does not offer the history of a replaced cluster.
     for cluster_id in sorted(list_marked_clusters(source) & {manifest.cluster_id for manifest in manifests}):
         with _collect_damage(damages):
@@ -191,7 +193,8 @@ def copy_repository_snapshots(
     for timeline_id in [] if snapshot_id else list_archived_timelines(source):
         if not source_cluster or any(manifest.timeline_id == timeline_id for manifest in manifests):
             with output.show_progress("Copy changes", unit="files") as bar, _collect_damage(damages):
-                original, copy = Archive(source, timeline_id), Archive(destination, timeline_id)
+                original = Archive(source, timeline_id)
+                copy = Archive(destination, timeline_id)
                 change_files += fill_holes(original, copy, describe_archive(copy).lost_numbers, throttle)
                 change_files += copy_archive(original, copy, bar.update, throttle).files
                 for hole in describe_archive(copy).lost_numbers:
@@ -239,7 +242,8 @@ def accept_repository(output: Output, repository: str, coordinator: str) -> None
     status = snapshots.list_repositories(repository)[0].proto
     if not status.HasField("actual"):
         raise reasons.build_error_from_reason(status.error_reason, dict(status.error_fields))
-    expected, actual = Protection.from_message(status.expected), Protection.from_message(status.actual)
+    expected = Protection.from_message(status.expected)
+    actual = Protection.from_message(status.actual)
     output.confirm_change(lambda: f"This accepts repository {status.address}, which is {actual}. It was {expected}.")
     snapshots.accept_repository(status.name, models.RepositoryProtection.from_proto(status.actual))
     output.print_result(status.actual, f"Repository {status.address} accepted: {actual}.", repository=status.address)
@@ -430,7 +434,8 @@ def _resolve_key(objects: EncryptedStore, repository_id: str, path: Path, label:
     Raises:
         FileUnusable: it is a mistyped copy of an existing key, or a kit whose key was removed.
     """
-    key_file, slots = _read_or_create_key_file(path), repository_keys.read_key_slots(objects.inner)
+    key_file = _read_or_create_key_file(path)
+    slots = repository_keys.read_key_slots(objects.inner)
     kit_repository = key_file.kit and key_file.kit.find_repository(repository_id)
     if kit_repository:
         key_file = KeyFile.from_kit(RecoveryKit(repositories=(kit_repository,)))

@@ -211,7 +211,8 @@ def run_repository_repair(output: Output, repository: str, source: str | None, r
     kit = read_configured_key_file().kit
     kit_file = str(Path(os.environ.get(KEY_FILE_VARIABLE, "")).absolute())
     key_objects = restore_key_objects(kit, repository, clock_ms(), file=kit_file) if kit else []
-    opened_repository, source_repository = open_repository(repository), open_repository(source) if source else None
+    opened_repository = open_repository(repository)
+    source_repository = open_repository(source) if source else None
     with output.show_progress("Check", unit="bytes") as bar:
         report = repair_repository(opened_repository, source_repository, read_fraction, clock_ms(), bar.update)
     repaired = sorted([*key_objects, *map(opened_repository.objects.to_stored_name, report.repaired)])

@@ -422,7 +422,9 @@ def _restore_into_directories(
 
     # Other users of this machine must not read the records.
     os.umask(0o077)
-    data, node_count, protection = local.data, local.node_count, repository.protection
+    data = local.data
+    node_count = local.node_count
+    protection = repository.protection
     # The new cluster gets its own repository, because the old one may hold the last good copy.
     layout = build_layout(
         data, host=local.host, first_port=local.first_port, nodes=node_count, repository="", name=manifest.cluster_name

@@ -71,7 +71,8 @@ def save_snapshot(
         passphrase = choose_passphrase(source.passphrase_file, plain=plain, source_encrypted=source_encrypted)
         with output.show_progress("Save", unit="pages") as bar:
             manifest = save_snapshot_file(path, databases, passphrase, overwrite=overwrite, progress=bar.update)
-    saved_names, file_bytes = [database.name for database in manifest.databases], path.stat().st_size
+    saved_names = [database.name for database in manifest.databases]
+    file_bytes = path.stat().st_size
     json_form = {
         "id": manifest.snapshot_id,
         "file": str(path),
@@ -123,7 +124,8 @@ def _open_through_coordinator(source: Source, names: Sequence[str]) -> Iterator[
 
 def _find_readable_database(source: Source) -> str:
     """Return one database of a snapshot that the user may read. Only with it can the user open the snapshot."""
-    snapshot, records = source.snapshot, connect_coordinator(source.coordinator).snapshot_records
+    snapshot = source.snapshot
+    records = connect_coordinator(source.coordinator).snapshot_records
     for readable in () if source.source_cluster else to_protos(records.list(source.repository)):
         if snapshot == readable.id or (snapshot == LATEST and readable.complete):
             return readable.databases[0]

@@ -171,7 +171,8 @@ def show_snapshot(output: Output, snapshot_id: str, source: Source) -> None:
     $ quiesce snapshots show latest
     """
     details = open_route(source).get(snapshot_id)
-    summary, manifest = details.summary, decode_manifest(details.manifest)
+    summary = details.summary
+    manifest = decode_manifest(details.manifest)
     lines = build_snapshot_properties(summary)
     lines["Confirmed by"] = format_confirming_replicas(summary.content_id, manifest.replica_content_ids)
     if manifest.user_table is not None:
@@ -219,7 +220,8 @@ def run_snapshot_deletion(output: Output, snapshot_id: str, force: bool, source:
     $ quiesce snapshots delete 20261218T183000Z-3fa9c1
     """
     _refuse_latest(snapshot_id)
-    route, window_loss = open_route(source), ""
+    route = open_route(source)
+    window_loss = ""
     try:
         details = route.get(snapshot_id, with_window=True)
         loss = _describe_snapshot_loss(details.summary)

@@ -64,7 +64,9 @@ def _print_check_result(output: Output, result: DirectoryCheckResult) -> None:
 
 
 def _format_result_lines(result: DirectoryCheckResult) -> list[str]:
-    log, content, findings = result.log, result.content, result.findings
+    log = result.log
+    content = result.content
+    findings = result.findings
     lines = [_format_node_identity(result)]
     lines.append(
         f"Log: {format_amount(log.segments, 'segments')}, {format_amount(log.records, 'records')}, "

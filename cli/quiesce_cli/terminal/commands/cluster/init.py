@@ -203,11 +203,13 @@ def init_cluster(
     if messages := [message for message, applies in conflicts.items() if applies]:
         raise click.UsageError(" ".join(messages))
     if own_kit is not None:
-        name, host_texts = name or own_kit.cluster_name, () if kubernetes else host_texts or own_kit.hosts
+        name = name or own_kit.cluster_name
+        host_texts = () if kubernetes else host_texts or own_kit.hosts
     required = {"NAME": name, "--host or --kubernetes": host_texts or kubernetes, "--repository": repository or own_kit}
     if missing := [option for option, value in required.items() if not value]:
         raise click.UsageError(f"Missing: {', '.join(missing)}.")
-    name, hosts = parse_cluster_name("NAME", name), parse_hosts(host_texts)
+    name = parse_cluster_name("NAME", name)
+    hosts = parse_hosts(host_texts)
     # Heartbeats from staging would hide that the backups of production have stopped.
     alarms = update_alarms(own_kit.alarms if own_kit else KitAlarms(), webhook, heartbeats)
     # The kit does not get this URL, because a second standby that inherits it would hide the death of the first.
@@ -417,7 +419,8 @@ def _recover_repositories(
     if unknown_names := {*addresses, DEFAULT_REPOSITORY} - {*kit_names}:
         raise InvalidRequest(detail=f"the kit has no repository `{min(unknown_names)}`. It has: {', '.join(kit_names)}")
     for kit_entry in kit.repositories:
-        name, address = kit_entry.name, addresses.get(kit_entry.name, kit_entry.address)
+        name = kit_entry.name
+        address = addresses.get(kit_entry.name, kit_entry.address)
         entry = msgspec.structs.replace(kit_entry, address=address)
         try:
             # With the address in the kit, another repository at this address is refused.

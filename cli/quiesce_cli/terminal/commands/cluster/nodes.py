@@ -65,7 +65,8 @@ def list_nodes(output: Output, cluster: str) -> None:
     store and found no damage.
     """
     client = connect_cluster(cluster)
-    statuses, member_list = to_status_protos(client.admin.statuses()), client.admin.members().proto
+    statuses = to_status_protos(client.admin.statuses())
+    member_list = client.admin.members().proto
     nodes = build_node_reports(statuses)
     columns: list[Column[NodeReport]] = [
         Column("id", "node_id", str),
@@ -107,7 +108,8 @@ def _iter_notes(statuses: Sequence[tuple[Member, NodeStatus | QuiesceError]]) ->
         elif member.node_id in status.diverged_nodes:
             yield f"Node {member.node_id} has diverged. See docs/runbooks/node-damaged.md"
         elif status.disk.full:
-            free, reserved = format_size(status.disk.free_bytes), format_size(status.disk.reserve_bytes)
+            free = format_size(status.disk.free_bytes)
+            reserved = format_size(status.disk.reserve_bytes)
             yield f"Node {member.node_id} has a full disk: {free} free, {reserved} reserved."
 
 
@@ -201,7 +203,8 @@ def release_space(output: Output, node_id: int, cluster: str) -> None:
     Their scans, queries, exports and backups move to another node, or fail.
     """
     response = connect_cluster(cluster).admin.release_space(node_id).proto
-    views, checkpoints = response.views, response.checkpoints
+    views = response.views
+    checkpoints = response.checkpoints
     output.print_result(
         response,
         f"Node {node_id} has ended {format_amount(views, 'views')} and {format_amount(checkpoints, 'checkpoints')}."
@@ -287,7 +290,8 @@ def _build_node_start_command(node_id: int, address: str, members: MemberList) -
 
 
 def _promote_when_caught_up(output: Output, client: Client, node_id: int, deadline_s: float) -> None:
-    match_index, last_progress_s = -1, time.monotonic()
+    match_index = -1
+    last_progress_s = time.monotonic()
     with output.show_progress(f"Node {node_id} catching up", unit="entries") as progress:
         while True:
             try:

@@ -111,7 +111,8 @@ def _validate_options(address: str | None, cluster_name: str | None) -> None:
 
 def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
     """Return a summary, because the survivor itself has the entries of its log."""
-    identity, last = survivor.identity, survivor.last
+    identity = survivor.identity
+    last = survivor.last
     return {
         "cluster_id": identity.cluster_id,
         "node_id": identity.node_id,
@@ -126,7 +127,8 @@ def _survivor_to_json(survivor: Survivor) -> dict[str, Any]:
 
 
 def _format_survivor(survivor: Survivor, directory: Path) -> str:
-    identity, last = survivor.identity, survivor.last
+    identity = survivor.identity
+    last = survivor.last
     removed = "\nThe node was removed from the cluster, and lacks all writes since then." if identity.removed else ""
     return (
         f"{directory} is node {identity.node_id} of cluster {identity.lineage.name}. "

@@ -52,7 +52,8 @@ from quiesce_node.offline.cluster_layout import (
     write_layout,
 )
 
-_CERTIFICATES_DIRECTORY, _ADMIN_USER = "certs", "admin"
+_CERTIFICATES_DIRECTORY = "certs"
+_ADMIN_USER = "admin"
 # They are renewed at each start.
 _CERTIFICATE_DAYS = 825
 _DEFAULT_PORT = 7100
@@ -252,8 +253,10 @@ async def _store_cluster_context(layout: ClusterLayout, cluster_id: str, certifi
 
     Return the name of the context. If the administrator is new, also return its name and password.
     """
-    port, nodes = split_address(layout.coordinator)[1], ",".join(layout.members.values())
-    name, contexts = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}", read_contexts()
+    port = split_address(layout.coordinator)[1]
+    nodes = ",".join(layout.members.values())
+    name = LOCAL if port == _DEFAULT_PORT else f"{LOCAL}-{port}"
+    contexts = read_contexts()
     previous = contexts.contexts.get(name)
     access = {"context": name}
     context = ClusterContext(nodes, layout.coordinator, cluster_id)

@@ -141,7 +141,8 @@ def _export_json(
     if file == "-":
         if sys.stdout is None:
             raise click.UsageError("Standard output is closed.")
-        target, file = sys.stdout.fileno(), "standard output"
+        target = sys.stdout.fileno()
+        file = "standard output"
         if gzip and os.isatty(target):
             raise click.UsageError("Compressed data is not written to a terminal. Use --plain, or redirect the output.")
         output = output.redirect_to_stderr()

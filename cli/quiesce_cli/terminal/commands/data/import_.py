@@ -166,7 +166,8 @@ def _format_report_lines(report: dict[str, Any]) -> list[str]:
     lines = [summary]
     if report["left_out"]:
         by_cluster = ", ".join(f"{records:,} of `{name}`" for name, records in report["left_out"].items())
-        count, engine_records = sum(report["left_out"].values()), report["engine_records"]
+        count = sum(report["left_out"].values())
+        engine_records = report["engine_records"]
         records = "internal records of OrientDB" if engine_records == count else "records of the file"
         lines.append(
             f"{count:,} {records} {'would not be' if report['dry_run'] else 'were not'} imported: {by_cluster}"

@@ -32,7 +32,8 @@ def watch_database(output: Output, database: str, after: str | None, limit: int 
     Each transaction comes once, in order, with a token. If a node fails, the watch continues on another one. The change
     log must be on: a policy with --continuous turns it on. Long records are cut, except as JSON or with --output wide.
     """
-    count, token = 0, None
+    count = 0
+    token = None
     client = connect_cluster(cluster, LONG_TIMEOUT_S)
     try:
         for event in client.raw.watch(database, after=after):

@@ -160,7 +160,8 @@ class FakeClient:
 class Console:
     def __init__(self) -> None:
         self.session = ConsoleSession(FakeClient("here:1"), "here:1", "")  # type: ignore[arg-type]
-        self.out, self.err = io.StringIO(), io.StringIO()
+        self.out = io.StringIO()
+        self.err = io.StringIO()
         self.output = Output(out=self.out, err=self.err)
         self.output.confirmed = True
         self._interpreter = Interpreter(self.session, self.output)
