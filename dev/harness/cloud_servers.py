@@ -25,7 +25,7 @@ from dev.harness.waiting import until
 ACCOUNT = "quiesce"
 ACCOUNT_KEY = base64.b64encode(SECRET.encode()).decode()
 _AZURE_VERSION = "2019-12-12"
-_GOOGLE_TOKEN = "only-tests-use-this-token"  # noqa: S105
+_GOOGLE_TOKEN = "only-tests-use-this-token"
 
 
 class HttpAnswer(NamedTuple):

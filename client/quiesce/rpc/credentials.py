@@ -19,7 +19,7 @@ from quiesce.errors import FileUnusable, InvalidRequest
 from quiesce.rpc.tls import TrustedAuthorities, read_file
 
 CA_VARIABLE = "QUIESCE_CA"
-TOKEN_VARIABLE = "QUIESCE_TOKEN"
+TOKEN_VARIABLE = "QUIESCE_TOKEN"  # noqa: S105
 INSECURE_VARIABLE = "QUIESCE_INSECURE"
 # The metadata of a call with its token (RFC 6750).
 AUTHORIZATION = "authorization"

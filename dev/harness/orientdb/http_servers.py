@@ -15,7 +15,7 @@ from dev.harness.daemon import Daemon
 from dev.harness.orientdb.jars import fetch_jars
 from dev.harness.waiting import until
 
-PASSWORD = "correct horse"  # noqa: S105
+PASSWORD = "correct horse"
 ROOT_AUTHORIZATION = {"Authorization": f"Basic {base64.b64encode(f'root:{PASSWORD}'.encode()).decode()}"}
 
 _CONFIGURATION = """<?xml version="1.0" encoding="UTF-8" standalone="yes"?>

@@ -15,7 +15,7 @@ from dev.harness import archiving
 from quiesce_core.repository import open_repository
 from tests.compat.upgrade.record import CHANGES, back_up, read_content, record_cluster
 
-PASSWORD = "correct horse"  # noqa: S105
+PASSWORD = "correct horse"
 # The recorded time has this distance to the writes before and after it.
 _PAUSE_S = 1.5
 # The archive stores these as link changes: of vertices that it has created itself, and then of vertices in a snapshot.

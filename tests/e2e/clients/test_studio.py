@@ -26,7 +26,7 @@ GUIDE = ROOT / "docs" / "guide" / "orientdb.md"
 FETCH_S = 240
 # Studio is a script of 13 MB. With many other processes, its start has taken more than half a minute.
 PAGE_MS = 120_000
-PASSWORD = "correct horse"  # noqa: S105
+PASSWORD = "correct horse"
 # Studio asks for this on its own. The test answers, so that no request leaves the machine.
 NEWS = re.compile(r"https://orientdb\.com/studio-news")
 

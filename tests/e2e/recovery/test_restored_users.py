@@ -26,7 +26,7 @@ from quiesce_core.server.signed_tokens import sign_token
 from tests.support.e2e.people import DATABASE, make_database, person
 from tests.support.e2e.users import is_accepted, run_json
 
-PASSWORD = "correct horse"  # noqa: S105
+PASSWORD = "correct horse"
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,7 @@ from tests.support.e2e.people import contents, make_database
 from tests.support.e2e.users import channel_to, refusal
 from tests.support.errors import raises_error
 
-PASSWORD = "correct horse"  # noqa: S105
+PASSWORD = "correct horse"
 OF_COORDINATOR = (
     "Jobs",
     "Backups",

@@ -33,7 +33,7 @@ async def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> WebServer:
     """Its cluster has the reader `ada`, and never answers a wrong password."""
 
     async def log_in(_: AsyncUsers, _name: str, password: str) -> Token:
-        if password != "secret":  # noqa: S105
+        if password != "secret":
             await asyncio.Event().wait()
         return Token(token="token")  # noqa: S106
 

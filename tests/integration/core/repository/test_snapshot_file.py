@@ -39,7 +39,7 @@ from tests.support.nodes.snapshots import MemoryStore, build_sample_store, take_
 from tests.support.repository.verification import verify_snapshot
 from tests.support.sampling import sample
 
-PASSPHRASE = "correct horse battery"  # noqa: S105
+PASSPHRASE = "correct horse battery"
 BOTH_KINDS = pytest.mark.parametrize("passphrase", ["", PASSPHRASE], ids=["plain", "encrypted"])
 pytestmark = pytest.mark.usefixtures("no_power_is_lost")
 

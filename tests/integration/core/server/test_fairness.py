@@ -77,7 +77,7 @@ class EndlessServer(grpc.GenericRpcHandler):
         await asyncio.Event().wait()
 
     async def _ask_cluster(self, token: str, _confirmed: bool) -> Caller:
-        if token == "revoked":  # noqa: S105
+        if token == "revoked":
             raise NotAuthenticated(detail="the token is revoked")
         await asyncio.Event().wait()
         raise AssertionError
